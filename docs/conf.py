@@ -1,6 +1,5 @@
 """Sphinx configuration. Build the site with `sphinx-build -W docs build/site`."""
 
-import inspect
 import os
 import re
 import runpy
@@ -70,17 +69,7 @@ def escape_underscores(*arguments: Any) -> None:
     lines[:] = [re.sub(r"^:ivar (\w+)_:", r":ivar \1\\_:", line) for line in lines]
 
 
-def skip_deprecated(_app: Sphinx, kind: str, name: str, member: Any, *_: Any) -> bool | None:
-    """Hide the older names of methods and properties. None leaves the decision to autodoc."""
-    function = getattr(member, "fget", None) or getattr(member, "__func__", member)
-    if kind != "class" or not inspect.isfunction(function):
-        return None
-    summary = (function.__doc__ or "").partition("\n")[0]
-    return function.__name__ != name or "deprecated" in summary.lower() or None
-
-
 def setup(app: Sphinx) -> None:
     """Register the hooks with Sphinx."""
     app.connect("source-read", expand_source)
-    app.connect("autodoc-skip-member", skip_deprecated)
     app.connect("autodoc-process-docstring", escape_underscores, priority=600)  # after napoleon

@@ -26,7 +26,6 @@ from typing import Any, get_args, get_origin, get_type_hints
 from anabranch.cli.main import main
 from anabranch.strategies import CATALOGUE
 from anabranch.utils.fields import options_of
-from anabranch.utils.option_names import STANDARD_NAMES, to_standard_name, to_standard_value
 
 INCLUDE = re.compile(r"^<!-- include: (\S+) -->$", re.MULTILINE)
 INCLUDED_FILES = {
@@ -158,10 +157,11 @@ def format_options(name: str) -> str:
         choices = [choice for choice in get_args(types[option.name]) if isinstance(choice, str)]
         if not choices and types[option.name] is str and option.metavar:
             choices = option.metavar.split("|")
-        values = ", ".join(f"`{to_standard_value(stored, choice)}`" for choice in choices) or str(option.range)
-        flag = f"`--{to_standard_name(stored).replace('_', '-')}`" if stored else "Python only"
+        values = ", ".join(f"`{choice}`" for choice in choices) or str(option.range)
+        flag = f"`--{stored.replace('_', '-')}`" if stored else "Python only"
         default = {"True": "yes", "False": "no"}.get(option.default_text, option.default_text)
-        argument = STANDARD_NAMES.get(stored, option.name)
-        rows.append(f"| {flag} | `{argument}` | {option.paper} | {option.help} | {values or 'yes or no'} | {default} |")
+        rows.append(
+            f"| {flag} | `{option.name}` | {option.paper} | {option.help} | {values or 'yes or no'} | {default} |"
+        )
     heads = "| option | in Python | in the paper | meaning | values | default |\n|---|---|---|---|---|---|"
     return "\n".join([f"## Options of {name}", "", heads, *rows, "", ""]) if rows else ""

@@ -24,7 +24,7 @@ from anabranch.training.inputs.data import load_data
 from anabranch.utils.command_line import list_options
 from anabranch.utils.command_options import HelpRequest
 from anabranch.utils.notices import Notice
-from anabranch.utils.option_names import standardize_arguments, to_standard_name
+from anabranch.utils.option_names import resolve_aliases
 
 ROOT = Path(anabranch.__file__).parent
 FLAG = re.compile(r"(?<![\w-])--[a-z][a-z0-9-]*[a-z0-9](?![\w-])")
@@ -65,7 +65,7 @@ UNREACHED = {
     ("load", "units"): "data/dataset",  # `check_unit_interval`
 }
 """Options in messages that an entry point cannot print, although it uses other parts of their modules."""
-LANGUAGE_DATA = ("data/tokens", "data/formats/token_", "data/formats/plain_text", "data/legacy/token_")
+LANGUAGE_DATA = ("data/tokens", "data/formats/token_", "data/formats/plain_text")
 FOREIGN_FLAGS = {
     *("--nproc-per-node", "--nnodes", "--standalone", "--local-addr", "--rdzv-backend", "--rdzv-endpoint"),  # torchrun
     "--to",  # jupyter nbconvert
@@ -83,7 +83,7 @@ def parse_source():
 
 
 def find_recommended(entry_point):
-    """Return the standard name of each option that the entry point's messages pass to `flag`, with its module."""
+    """Return each option that the entry point's messages pass to `flag`, with its module."""
     found = set()
     for module, tree in parse_source().items():
         if module.startswith(MODULES[entry_point]) and not (entry_point == "load" and module.startswith(LANGUAGE_DATA)):
@@ -91,7 +91,7 @@ def find_recommended(entry_point):
                 if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "flag":
                     name = getattr(node.args[0], "value", None)
                     if isinstance(name, str):
-                        found.add((name if node.keywords else to_standard_name(name), module))
+                        found.add((name, module))
     kinds = {entry_point, "train"} if entry_point == "fit" else {entry_point}
     return {each for each in found if not any(each[1].startswith(UNREACHED.get((x, each[0]), ())) for x in kinds)}
 
@@ -121,7 +121,7 @@ def test_recommended_options_exist_in_the_command(command):
 
 @pytest.mark.slow
 def test_recommended_options_exist_in_fit_or_after_its_strategy():
-    known = {*inspect.signature(anabranch.fit).parameters, *map(to_standard_name, list_strategy_options())}
+    known = {*inspect.signature(anabranch.fit).parameters, *list_strategy_options()}
     after_strategy = {option.name.replace("-", "_") for option in list_options(TrainArguments)} & FIT.after_strategy()
     recommended = find_recommended("fit")
     assert len(recommended) > 200
@@ -132,7 +132,7 @@ def test_recommended_options_exist_in_fit_or_after_its_strategy():
 @pytest.mark.parametrize("name", ["plan", "spread", "load"])
 def test_recommended_arguments_exist_in_the_function(name):
     known = set(inspect.signature(getattr(anabranch, name)).parameters)
-    known |= set() if name == "load" else set(map(to_standard_name, list_strategy_options()))
+    known |= set() if name == "load" else set(list_strategy_options())
     renamed = LOAD.renamed if name == "load" else {}
     assert {each for each in find_recommended(name) if renamed.get(each[0], each[0]) not in known} == set()
 
@@ -145,7 +145,7 @@ def test_flags_that_messages_spell_out_exist_in_some_command():
         docstrings = {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Expr)}
         for node in ast.walk(tree):
             if isinstance(node, ast.Constant) and " " in str(node.value).strip() and id(node) not in docstrings:
-                flags = standardize_arguments(FLAG.findall(str(node.value)))
+                flags = resolve_aliases(FLAG.findall(str(node.value)))
                 unknown |= {(word, module) for word in flags if word not in known}
     assert unknown == set()
 

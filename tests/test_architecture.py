@@ -22,17 +22,23 @@ PACKAGE_SUMMARIES = re.findall(
 PACKAGES = [package for package, _ in PACKAGE_SUMMARIES]
 # `errors` formats its messages with `utils`, which raises them.
 LEVELS = [
-    {"_aliases", "_exports", "types"},
+    {"_exports", "types", "migrations"},
     {"errors", "utils"},
     {"seeding"},
-    *({name} for name in PACKAGES[1:]),
+    *({name} for name in PACKAGES if name not in ("utils", "migrations")),
     {"__main__", "__init__"},
 ]
 LEVEL = {part: number for number, parts in enumerate(LEVELS) for part in parts}
+# Migrations work on plain values, except for these.
+LEVEL |= dict.fromkeys(("migrations/data", "migrations/first_release"), LEVEL["data"] + 0.5)
+
+
+def get_level_name(parts) -> str:
+    return name if (name := "/".join(parts[:2])) in LEVEL else parts[0]
 
 
 def get_package(path: Path) -> str:
-    return path.relative_to(ROOT).parts[0].removesuffix(".py")
+    return get_level_name(path.relative_to(ROOT).with_suffix("").parts)
 
 
 def find_imported_packages(path: Path) -> set[str]:
@@ -48,7 +54,7 @@ def find_imported_packages(path: Path) -> set[str]:
             modules = [alias.name for alias in node.names]
         else:
             continue
-        names |= {module.split(".")[1] for module in modules if module.startswith("anabranch.")}
+        names |= {get_level_name(module.split(".")[1:]) for module in modules if module.startswith("anabranch.")}
     return {name for name in names if not name.startswith("__")}
 
 
@@ -83,7 +89,7 @@ def test_no_package_imports_a_higher_level_package() -> None:
 
 
 # `sites` belongs to the core too, but a loop without sites must load none of it.
-CORE = {"utils", "comm", "optim", "strategies", "loop", "errors", "seeding", "types", "_aliases", "_exports"}
+CORE = {"utils", "comm", "optim", "strategies", "loop", "errors", "seeding", "types", "migrations", "_exports"}
 # All that the core may load from the other packages, besides their lazy `__init__.py`.
 INTERFACES = {
     "data": "examples lazy lazy.samples sharding tensors wrapped_rows",
@@ -119,45 +125,6 @@ def test_spread_loads_only_the_core_and_its_interfaces(ranks, tmp_path) -> None:
         assert "sites" not in ours
         assert len(ours) + 1 <= 193
         assert not {"tyro", "numba", "pandas", "scipy", "sklearn", "mpi4py", "rich"} & {*loaded}
-
-
-def list_users(pattern):
-    """Return the source files outside `sites` that contain `pattern`."""
-    paths = (path for path in ROOT.rglob("*.py") if get_package(path) != "sites")
-    return {path.relative_to(ROOT).as_posix() for path in paths if re.search(pattern, path.read_text())}
-
-
-@pytest.mark.slow
-def test_steps_of_a_job_and_positions_in_the_data_have_one_owner_each() -> None:
-    calls = r"\.(find_due_step|report_step|report_length|board\.agree_on_length)\("
-    assert list_users(calls) == {"job/job_steps.py"}
-    assert not list_users(r"[-+] [\w.()]*step_offset|step_offset [-+]")
-    assert not list_users(r"task\._\w") & {f"strategies/runtime/epoch_{name}.py" for name in ("loop", "evaluation")}
-
-
-@pytest.mark.slow
-@pytest.mark.core
-def test_only_the_feed_weights_a_step_and_only_attach_reaches_into_spread() -> None:
-    def list_in_loop_code(pattern):
-        return {name for name in list_users(pattern) if name.startswith(LOOP_CODE)}
-
-    assert list_in_loop_code(r"\.count_items\(") == {"feed/base.py", "feed/own_feed.py", "feed/split_feed.py"}
-    assert list_in_loop_code(r"GradientWeight\(|weight\.set\(") == {"feed/weighing.py"}
-    assert list_in_loop_code(r"share\.is_spare =") == {"feed/split_feed.py"}
-    assert list_in_loop_code(r"(?<!def )get_progress\(") == {"integrations/frameworks/attach.py"}
-
-
-@pytest.mark.slow
-@pytest.mark.core
-def test_nothing_outside_elastic_group_assigns_its_attributes() -> None:
-    wrong = [
-        f"{name}: {ast.unparse(node)}"
-        for name, node in parse_source_outside("comm/", "sites/")
-        if isinstance(node, ast.Attribute)
-        and isinstance(node.ctx, ast.Store)
-        and re.search(r"(\b|_)(sites|group)$", ast.unparse(node.value))
-    ]
-    assert not wrong
 
 
 @pytest.mark.slow

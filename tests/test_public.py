@@ -48,10 +48,10 @@ def test_type_checking_imports_match_the_lazy_public_names(name: str) -> None:
 @pytest.mark.parametrize("order", [1, -1], ids=["submodule first", "function first"])
 def test_submodule_does_not_hide_the_function_of_the_same_name(order: int) -> None:
     imports = [
-        "from anabranch.models.mlp import Activation; from anabranch.data.sketch import Fingerprint",
+        "from anabranch.models.mlp import Activation; from anabranch.data.fingerprint import Fingerprint",
         "from anabranch.models import mlp; from anabranch.data import sketch",
     ]
-    check = "import anabranch; assert mlp is anabranch.models.mlp and sketch is anabranch.data.sketch"
+    check = "import anabranch; assert mlp is anabranch.models.mlp and sketch is anabranch.data.fingerprint"
     code = "\n".join([*imports[::order], check, "assert callable(mlp) and callable(sketch)"])
     subprocess.run([sys.executable, "-c", code], check=True)
 

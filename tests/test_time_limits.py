@@ -32,7 +32,7 @@ def test_no_test_has_a_fixed_limit_of_ten_seconds_or_more():
     lines = [
         f"{path.relative_to(HERE)}: {line.strip()}"
         for path in HERE.rglob("*.py")
-        if path.name not in EXEMPT
+        if path.name not in EXEMPT and "stored" not in path.parts and "programs" not in path.parts
         for line in path.read_text(encoding="utf-8").splitlines()
         if FIXED_LIMIT.search(line)
     ]

@@ -20,7 +20,7 @@ def torchft_diloco(model: nn.Module, optimizer: torch.optim.Optimizer, every: in
     with ExitStack() as stack:
         addresses = [""]
         if dist.get_rank() == 0:
-            lighthouse = LighthouseServer(bind="[::]:0", min_replicas=dist.get_world_size())
+            lighthouse = LighthouseServer(bind="[::]:0", min_sites=dist.get_world_size())
             stack.callback(lighthouse.shutdown)
             addresses = [lighthouse.address()]
         dist.broadcast_object_list(addresses)
@@ -36,7 +36,7 @@ def join_torchft(
     every: int,
     lighthouse: str,
     name: str,
-    min_replicas: int,
+    min_sites: int,
     timeout: timedelta = TIMEOUT,
     *,
     outer: tuple[float, float] = (0.7, 0.9),
@@ -51,7 +51,7 @@ def join_torchft(
     sgd = torch.optim.SGD(model.parameters(), *outer, nesterov=True)
     overlap = {"fragment_sync_delay": delay, "fragment_update_alpha": 0.5 if delay else 0.0}
     with (
-        open_manager(model, lighthouse, name, min_replicas, timeout) as manager,
+        open_manager(model, lighthouse, name, min_sites, timeout) as manager,
         DiLoCo(manager, [model], optimizer, sgd, every, pin_memory=False, use_bucketization=True, **overlap),
     ):
         yield manager
@@ -62,7 +62,7 @@ def open_manager(
     model: nn.Module,
     lighthouse: str,
     name: str,
-    min_replicas: int,
+    min_sites: int,
     timeout: timedelta = TIMEOUT,
     *,
     has_async_quorum: bool = False,
@@ -75,7 +75,7 @@ def open_manager(
         ProcessGroupGloo(timeout),
         model.load_state_dict,
         model.state_dict,
-        min_replicas,
+        min_sites,
         use_async_quorum=has_async_quorum,
         timeout=timeout,
         quorum_timeout=timeout,

@@ -102,9 +102,9 @@ def update_seconds(network: str, job: PlanningProblem, plan: ParallelPlan) -> fl
         parallel=ParallelOptions(
             strategy="allreduce",
             workers=plan.replicas,
-            world="simulated",
-            split=sharing.ranks,
-            cut=sharing.cut,
+            backend="simulated",
+            model_parallel=sharing.ranks,
+            parallelism=sharing.parallelism,
             microbatches=sharing.microbatches,
         ),
         training=TrainingOptions(epochs=2, batch_size=job.get_replica_batch_size(plan.replicas)),

@@ -8,7 +8,8 @@ import re
 from collections.abc import Mapping
 
 from anabranch.errors import UsageError
-from anabranch.simulation import ModelProfile, TransformerSizes, WorkerLayout, estimate_step
+from anabranch.planning import TransformerSizes
+from anabranch.simulation import ModelProfile, WorkerLayout, estimate_step
 from anabranch.simulation.profiles import LayerProfile
 from published_hardware import cluster_of
 

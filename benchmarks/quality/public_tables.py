@@ -33,7 +33,6 @@ from threadpoolctl import threadpool_limits
 
 import anabranch
 from anabranch.cli.main import main as command
-from anabranch.data import CURRENT_RULES
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness import report
@@ -67,7 +66,7 @@ class Table:
     def split_rows(self, seed: int) -> tuple[pd.Index, pd.Index]:
         """Return the training and test rows of a run with this seed."""
         with warnings.catch_warnings(action="ignore"):
-            data = anabranch.load(str(self.path), labels=self.target, problem="auto", seed=seed, rules=CURRENT_RULES)
+            data = anabranch.load(str(self.path), labels=self.target, problem="auto", seed=seed)
         train, test = (pd.Index(part.origin.places - 2) for part in (data.train, data.test))  # Line 1 is the header.
         return train, test
 

@@ -38,7 +38,7 @@ def synchronize(hosts: Hosts, site: int, megabytes: int, rounds: int) -> None:
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
     hosts.invite(str(site))
     seconds = []
-    options = {"store": hosts.coordinator, "site": str(site), "min_replicas": 2}
+    options = {"store": hosts.coordinator, "site": str(site), "min_sites": 2}
     with anabranch.spread(model, optimizer, "diloco", every=1, **options):
         for _ in range(2 + rounds):
             optimizer.zero_grad()
@@ -89,7 +89,7 @@ def join_and_leave(hosts: Hosts, name: str, megabytes: int) -> None:
     model = nn.Linear(2, 2)
     model.register_buffer("ballast", torch.ones(megabytes * 10**6, dtype=torch.uint8))
     hosts.invite(name)
-    options = {"store": hosts.coordinator, "every": 1, "min_replicas": 2}
+    options = {"store": hosts.coordinator, "every": 1, "min_sites": 2}
     replica = anabranch.spread(model, torch.optim.SGD(model.parameters()), "diloco", **options)
     (hosts.folder / f"{name}.json").write_text(json.dumps(list(replica.membership_log)), encoding="utf-8")
     wait_until(lambda: all((hosts.folder / f"{each}.json").exists() for each in ("near", "far")), 60)

@@ -77,7 +77,7 @@ class JobSpec:
 
     strategy: str
     shards: int
-    min_replicas: int
+    min_sites: int
     outer_rate: float
     momentum: float
     nesterov: bool = True
@@ -113,8 +113,8 @@ JOBS = (
     JobSpec("auto", 0, 1, 1.0, 0.0),
 )
 SPLIT_JOBS = tuple(
-    JobSpec(strategy, 1, min_replicas, 1.0, 0.0, is_split=True)
-    for strategy, min_replicas in (
+    JobSpec(strategy, 1, min_sites, 1.0, 0.0, is_split=True)
+    for strategy, min_sites in (
         ("auto", 1),
         (f"diloco --every {EVERY}", 2),
         (f"{_CARRY} --every {EVERY}", 2),
@@ -122,7 +122,7 @@ SPLIT_JOBS = tuple(
     )
 )
 EXACT_JOBS = (
-    *(JobSpec("allreduce", shards, min_replicas, 1.0, 0.0) for shards, min_replicas in ((1, 1), (1, 2), (0, 1))),
+    *(JobSpec("allreduce", shards, min_sites, 1.0, 0.0) for shards, min_sites in ((1, 1), (1, 2), (0, 1))),
     JobSpec("allreduce --compress bf16", 1, 1, 1.0, 0.0),
     JobSpec("allreduce --compress fp4", 1, 2, 1.0, 0.0, is_split=True),
 )
@@ -176,7 +176,7 @@ def run_site(spec: JobSpec, hosts: Hosts, shared: Shared, number: int, rank: int
     if spec.is_exact:
         optimizer = torch.optim.AdamW(model.parameters(), ADAM_RATE)
         spread_buckets(write)
-    options = {"store": hosts.coordinator, "site": name, "min_replicas": spec.min_replicas, "examples_per_step": batch}
+    options = {"store": hosts.coordinator, "site": name, "min_sites": spec.min_sites, "examples_per_step": batch}
     options |= {} if spec.shards else {"deadline": 0.01}
     options |= {} if spec.strategy == "auto" or spec.is_exact else {"every": EVERY}
     with anabranch.spread(model, optimizer, spec.strategy, **options) as replica:
@@ -255,7 +255,7 @@ def fit_site(spec: JobSpec, hosts: Hosts, name: str, watch: SplitWatch) -> None:
         dtype="float64",
         join=hosts.coordinator,
         site=name,
-        min_sites=spec.min_replicas,
+        min_sites=spec.min_sites,
         out=hosts.folder / name,
         resume=True,
         callbacks=watch,
@@ -656,7 +656,7 @@ def main() -> int:
         faults += controller.faults
         failed |= bool(problems := controller.problems + problems)
         replay = "no replay" if error is None else f"replay off by {error:.1g}"
-        print(f"{spec.strategy}, {spec.shards or '1 to 3'} per site, min_replicas={spec.min_replicas}")
+        print(f"{spec.strategy}, {spec.shards or '1 to 3'} per site, min_sites={spec.min_sites}")
         counts = f"{controller.faults.total()} faults, {controller.empty_disks} empty disks, {rounds} rounds"
         counts += f" ({partial_rounds} cut short)" if partial_rounds and not spec.is_split else ""
         counts += f" ({early_rounds} begun early)" if early_rounds else ""

@@ -60,7 +60,7 @@ def sleep_in_steps(hosts: Hosts, number: int, pauses: list[float], steps: int) -
     """Return the steps per second that this site takes, after its first round."""
     model = nn.Linear(100, 100)
     optimizer, times = torch.optim.SGD(model.parameters(), 0.01), []
-    options = {"store": hosts.coordinator, "site": str(number), "min_replicas": len(pauses), "deadline": 0.01}
+    options = {"store": hosts.coordinator, "site": str(number), "min_sites": len(pauses), "deadline": 0.01}
     with anabranch.spread(model, optimizer, "diloco", every=EVERY, **options) as replica:
         while replica.steps < steps:
             model(torch.randn(1, 100)).square().mean().backward()
@@ -87,7 +87,7 @@ def learn(hosts: Hosts, number: int, corpora: list[torch.Tensor], seed: int, ste
     torch.manual_seed(seed)
     model, taken = Decoder(64, 2, 4, LENGTH), 0
     optimizer = torch.optim.AdamW(model.parameters(), RATE)
-    options = {"store": hosts.coordinator, "site": str(number), "min_replicas": 2}
+    options = {"store": hosts.coordinator, "site": str(number), "min_sites": 2}
     with anabranch.spread(
         model, optimizer, "diloco", every=30, deadline=0.01 if is_unequal else None, **options
     ) as job:
@@ -125,7 +125,7 @@ def train_for_ever(hosts: Hosts, number: int) -> None:
     hosts.invite(str(number))
     model = nn.Embedding(SLOW_MBIT * TRANSFER_SECONDS * 10**6 // (8 * 8 * 1000), 1000)  # with its outer momentum
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
-    options = {"store": hosts.coordinator, "site": str(number), "min_replicas": 2, "every": 2 * EVERY, "delay": 40}
+    options = {"store": hosts.coordinator, "site": str(number), "min_sites": 2, "every": 2 * EVERY, "delay": 40}
     with (
         anabranch.spread(model, optimizer, "streaming-diloco", **options) as replica,
         (hosts.folder / f"{number}.jsonl").open("a", buffering=1, encoding="utf-8") as log,

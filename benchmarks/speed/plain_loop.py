@@ -35,7 +35,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--sizes", default="784-500-500-10", help="Layer sizes.")
     parser.add_argument("--data", default="mnist", help="Dataset, as for anabranch train, or random for dense noise.")
-    parser.add_argument("--matmul", "--products", default="auto", help="Matmul backend, as for anabranch train.")
+    parser.add_argument("--matmul", "--matmul", default="auto", help="Matmul backend, as for anabranch train.")
     parser.add_argument("--batch-size", type=int, default=100)
     parser.add_argument("--examples", type=int, default=10_000)
     parser.add_argument("--epochs", type=int, default=3, help="Epochs per round. The first is a warm-up.")

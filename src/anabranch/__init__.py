@@ -5,9 +5,9 @@ The public names are imported lazily, on first access, so that `import anabranch
 
 from typing import TYPE_CHECKING, Any
 
-from anabranch._aliases import CALLBACK_ADVICE as _CALLBACK_ADVICE
-from anabranch._aliases import install_aliases
 from anabranch._exports import export_lazily
+from anabranch.migrations.pickles import install_former_modules
+from anabranch.utils.packages import CALLBACK_ADVICE as _CALLBACK_ADVICE
 from anabranch.utils.packages import explain_missing_packages
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.8.0"
 
-install_aliases()
+install_former_modules()
 explain_missing_packages()
 export_lazily(
     __name__,

@@ -16,22 +16,16 @@ def export_lazily(package: str, exports: Mapping[str, str]) -> None:
 
     Args:
         package: The `__name__` of the package.
-        exports: Each module, relative to `anabranch`, and the names that it provides, separated by spaces. `old=new`
-            provides `new` under the name `old`.
+        exports: Each module, relative to `anabranch`, and the names that it provides, separated by spaces.
     """
-    origins = {
-        name.partition("=")[0]: (f"anabranch.{module}", name.rpartition("=")[2])
-        for module, names in exports.items()
-        for name in names.split()
-    }
+    origins = {name: f"anabranch.{module}" for module, names in exports.items() for name in names.split()}
 
     class LazyPackage(ModuleType):
-        _PUBLIC = MappingProxyType({name: module for name, (module, _) in origins.items()})
+        _PUBLIC = MappingProxyType(origins)
 
         def __getattr__(self, name: str) -> Any:
             if name in origins:
-                module, attribute = origins[name]
-                setattr(self, name, value := getattr(importlib.import_module(module), attribute))
+                setattr(self, name, value := getattr(importlib.import_module(origins[name]), name))
                 return value
             if name.isidentifier() and name[0].islower() and importlib.util.find_spec(f"{package}.{name}"):
                 return importlib.import_module(f"{package}.{name}")

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from anabranch.utils.formatting import escape_unprintable, shell_quote
-from anabranch.utils.option_names import to_standard_name, to_standard_value
 
 _OPTION = re.compile(r"\0(\w+)(?:=([^\0]*))?\0")  # written by `flag`; paths and arguments cannot contain NUL
 TOKEN_PREFIX = "anabranch1."
@@ -22,7 +21,7 @@ _TOKEN = re.compile(rf"{ANY_TOKEN_PREFIX.pattern}[\w.-]{{20,}}")
 _RESUME = "resume"  # takes a directory on the command line, but True in Python
 
 
-def flag(name: str, value: object = None, *, verbatim: bool = False) -> str:
+def flag(name: str, value: object = None) -> str:
     """Return a marker for error messages that is later spelled as a command-line flag or a Python argument.
 
     The option `name` is shown as, for example, `--batch-size` on the command line and as `batch_size` in Python.
@@ -30,10 +29,7 @@ def flag(name: str, value: object = None, *, verbatim: bool = False) -> str:
     Args:
         name: Name of the option as in `config.toml`, such as "batch_size".
         value: Value to show with the option, as `--name value` or `name='value'`.
-        verbatim: Whether `name` is already the name that users see, although `config.toml` uses it for another option.
     """
-    if not verbatim:
-        name, value = to_standard_name(name), to_standard_value(name, value)
     return f"\0{name}\0" if value is None else f"\0{name}={value}\0"
 
 
@@ -269,6 +265,3 @@ def using_python_option_names(entry_point: EntryPoint = _ANY_FUNCTION) -> Iterat
         raise type(error)(error.in_python()).with_traceback(error.__traceback__) from error.__cause__
     finally:
         _CALLER.is_python, _CALLER.entry_point = previous
-
-
-speaking_python = using_python_option_names  # deprecated

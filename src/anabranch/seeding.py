@@ -142,14 +142,14 @@ def _numpy_holds_deviate() -> bool:
     """
     bits = get_bit_generator()
     try:
-        legacy: Any = np.random.mtrand._rand
-        legacy._bit_generator = _SMALL_BITS  # `get_state` reads this attribute; drawing does not
+        generator: Any = np.random.mtrand._rand
+        generator._bit_generator = _SMALL_BITS  # `get_state` reads this attribute; drawing does not
     except AttributeError:  # private in NumPy; the slow path is always correct
         return True
     try:
-        return bool(legacy.get_state(legacy=False)["has_gauss"])
+        return bool(generator.get_state(legacy=False)["has_gauss"])
     finally:
-        legacy._bit_generator = bits
+        generator._bit_generator = bits
 
 
 def derive_item_seeds(start: int | np.ndarray[Any, Any], rows: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:

@@ -1,7 +1,5 @@
 """Changes to tensors are detected even if they cancel in a plain sum, and those in `synchronized` get a notice."""
 
-import warnings
-
 import pytest
 import torch
 from torch import nn
@@ -9,7 +7,6 @@ from torch import nn
 import anabranch
 from anabranch.comm.tensors import hash_tensors
 from anabranch.errors import UsageError
-from anabranch.utils.notices import Notice
 
 CHANGES = {"halved": lambda x: x * 0.5, "negated": lambda x: -x, "reversed": lambda x: x.flip(0)}
 
@@ -35,23 +32,3 @@ def test_halving_a_layer_in_on_step_is_an_error(inputs, dtype):
 
     with pytest.raises(UsageError, match="changed the weights or the optimizer in on_step"):
         anabranch.fit(model, (x, x[:, 0] > 0), workers=2, epochs=1, dtype=dtype, callbacks=[Halve()], progress=False)
-
-
-@pytest.mark.parametrize("edited", ["weight", "running_mean"])
-def test_only_the_first_change_inside_synchronized_gets_a_notice(edited):
-    model = nn.BatchNorm1d(4)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    with anabranch.spread(model, optimizer, "diloco", every=4) as group:
-
-        def step_and_scale(factor):
-            model(torch.arange(8.0).view(2, 4)).square().sum().backward()
-            optimizer.step()
-            with group.synchronized():
-                getattr(model, edited).data.mul_(factor)
-
-        with warnings.catch_warnings(action="error"):
-            step_and_scale(1)
-        with pytest.warns(Notice, match=r"changed inside synchronized\(\)"):
-            step_and_scale(2)
-        with warnings.catch_warnings(action="error"):
-            step_and_scale(2)

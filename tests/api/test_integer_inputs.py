@@ -1,6 +1,5 @@
 """Ids reach a user's module unscaled and in a dtype that it takes. Modules that take floats still get floats."""
 
-import json
 import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -300,7 +299,6 @@ def test_resumed_run_with_embedding_ids_matches_uninterrupted_run(tmp_path: Path
     train_one_epoch(Lookup(), data, tmp_path)
     anabranch.fit(resumed, data, out=tmp_path, resume=True, **OPTIONS)
     assert torch.equal(resumed.table, uninterrupted.table)
-    assert json.loads((tmp_path / "data.json").read_text())["format"] == 4
 
 
 def test_resumed_run_scales_integer_inputs_as_the_original_run_did(

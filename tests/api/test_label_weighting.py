@@ -154,7 +154,9 @@ def test_sequences_that_a_collate_function_pads_are_weighted_by_their_lengths(wo
     assert_equals_one_batch(Model(), labels, items, workers=workers, accumulate=accumulate, collate_fn=pad)
 
 
-@pytest.mark.parametrize("options", [{"workers": 4}, {"split": 2, "cut": "layers", "microbatches": 8}], ids=str)
+@pytest.mark.parametrize(
+    "options", [{"workers": 4}, {"model_parallel": 2, "parallelism": "pipeline", "microbatches": 8}], ids=str
+)
 def test_classifier_skips_examples_with_the_ignored_label(options):
     torch.manual_seed(0)
     x, y = torch.randn(N, 4, dtype=torch.float64), (torch.arange(N) % 3).where(LENGTHS > 3, -100)

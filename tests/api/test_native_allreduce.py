@@ -14,7 +14,7 @@ import anabranch
 from anabranch.errors import UsageError
 from anabranch.simulation.cluster import load_cluster
 from anabranch.training.config.schema import Config
-from anabranch.training.config.tables import stored_config, to_toml_tables
+from anabranch.training.config.tables import read_toml, to_toml_tables
 from anabranch.utils.notices import Notice
 
 # On three ranks, Open MPI's default algorithms happen to add in rank order, which would hide a wrong dispatch.
@@ -82,9 +82,9 @@ def test_spread_reports_an_unknown_or_unused_allreduce():
 
 @pytest.mark.parametrize(("device", "expected"), [("cuda", "ordered"), ("cpu", "auto")])
 def test_gpu_run_from_before_the_option_keeps_adding_in_rank_order(device, expected, tmp_path):
-    tables, path = to_toml_tables(Config().with_options(device=device, world="mpi")), tmp_path / "config.toml"
+    tables, path = to_toml_tables(Config().with_options(device=device, backend="mpi")), tmp_path / "config.toml"
     path.write_text(tomli_w.dumps(tables))
-    assert stored_config(path).parallel.allreduce == "auto"
+    assert read_toml(path, Config()).parallel.allreduce == "auto"
     del tables["parallel"]["allreduce"]
     path.write_text(tomli_w.dumps(tables))
-    assert stored_config(path).parallel.allreduce == expected
+    assert read_toml(path, Config()).parallel.allreduce == expected

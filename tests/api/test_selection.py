@@ -12,19 +12,17 @@ import torch
 
 from anabranch.api.selection import Selection, SplitName, load_other_split, load_run_split
 from anabranch.data import (
-    CURRENT_RULES,
     DataRecord,
     Examples,
-    Rules,
     Scale,
     compute_fingerprint,
     load,
     load_unscaled,
     with_validation_split,
 )
-from anabranch.data.legacy.arrays import fit_legacy_scaling
-from anabranch.data.legacy.rules import UNTYPED_RULES
 from anabranch.errors import DataError, UsageError
+from anabranch.migrations.data import find_upgrade
+from anabranch.migrations.first_release import fit_first_scaling
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import apply_tables
 from anabranch.utils.notices import Notice
@@ -38,9 +36,10 @@ def write_npz(folder: Path, name: str, x: Any = X, **more: Any) -> str:
     return str(folder / name)
 
 
-def config(data: str, scale: Scale = "auto", validation: float = 0.0, rules: Rules = CURRENT_RULES) -> Config:
-    options = {"data": data, "scale": scale, "validation_fraction": validation}
-    return apply_tables(Config(), {"data": options, "training": {"seed": 3}, "run": {"rules": rules}}, "test")
+def config(data: str, scale: Scale = "auto", validation: float = 0.0, reader: int | None = None) -> Config:
+    options = {"data": data, "scale": scale, "validation_fraction": validation, "reader": reader}
+    options |= {"holdout": "random"} if reader else {}
+    return apply_tables(Config(), {"data": options, "training": {"seed": 3}}, "test")
 
 
 def values(selection: Selection) -> torch.Tensor:
@@ -106,11 +105,11 @@ def test_new_data_are_scaled_like_the_training_data(scale: Scale, tmp_path: Path
     assert float(values(load_other_split(run, other, scale="minmax")).min()) == 0
 
 
-@pytest.mark.parametrize("rules", [1, 2])
-def test_images_are_scaled_identically_for_every_stored_dtype(tmp_path: Path, rules: Rules) -> None:
+@pytest.mark.parametrize("reader", [1, None])
+def test_images_are_scaled_identically_for_every_stored_dtype(tmp_path: Path, reader: int | None) -> None:
     pixels = np.arange(20 * 64).reshape(20, 64) % 256
-    stored = config(write_npz(tmp_path, "a.npz", pixels.astype(np.uint8)), rules=rules)
-    scaled = config(write_npz(tmp_path, "b.npz", pixels / 255), rules=rules)
+    stored = config(write_npz(tmp_path, "a.npz", pixels.astype(np.uint8)), reader=reader)
+    scaled = config(write_npz(tmp_path, "b.npz", pixels / 255), reader=reader)
     expected = torch.from_numpy(pixels[:3] / 255).float()
     for run, others in ((stored, ("u1", "i2", "i8")), (scaled, ("u1", "i2", "i8", "f8"))):
         for dtype in others:
@@ -152,8 +151,10 @@ def test_new_data_with_wrong_feature_count_or_unknown_scaling_are_rejected(tmp_p
 
 def test_training_data_modified_after_the_run_are_rejected(tmp_path: Path) -> None:
     """One more row changes the split, so training examples would leak into the test set."""
-    run = config(write_npz(tmp_path, "a.npz"), "minmax", validation=0.25, rules=1)
-    dataset = load(run.data.data, seed=3, scale="minmax", validation_fraction=0.25, rules=1)
+    run = config(write_npz(tmp_path, "a.npz"), "minmax", validation=0.25, reader=1)
+    dataset = load(
+        run.data.data, seed=3, scale="minmax", validation_fraction=0.25, holdout="random", upgrade=find_upgrade(1)
+    )
     data_record = DataRecord(compute_fingerprint(dataset.train, dataset.test, dataset.classes))
     bytes_ = write_npz(tmp_path, "bytes.npz", X[:3].astype(np.uint8))
     assert len(load_run_split(run, "train", data_note=data_record).examples) == 12
@@ -166,15 +167,15 @@ def test_training_data_modified_after_the_run_are_rejected(tmp_path: Path) -> No
     assert len(load_other_split(run, str(tmp_path / "a.npz"), scale="none", data_note=data_record).examples) == 21
 
 
-def test_run_from_release_0_1_0_keeps_its_legacy_scaling(tmp_path: Path) -> None:
+def test_run_from_release_0_1_0_keeps_its_first_scaling(tmp_path: Path) -> None:
     """Release 0.1.0 divided binary values stored as bytes by 255."""
-    run = config(write_npz(tmp_path, "a.npz", bits := (X % 3 > 1).astype(np.uint8)), rules=1)
+    run = config(write_npz(tmp_path, "a.npz", bits := (X % 3 > 1).astype(np.uint8)), reader=1)
     examples = Examples(torch.from_numpy(bits))
-    splits = load_unscaled(run.data.data, seed=3, test_fraction=0.2, rules=1)
+    splits = load_unscaled(run.data.data, seed=3, test_fraction=0.2, holdout="random", upgrade=find_upgrade(1))
     assert splits.test is not None
-    legacy_scaling = fit_legacy_scaling(examples)
+    first_scaling = fit_first_scaling(examples)
     data_record = DataRecord(
-        compute_fingerprint(legacy_scaling.apply(splits.train), legacy_scaling.apply(splits.test), splits.classes)
+        compute_fingerprint(first_scaling.apply(splits.train), first_scaling.apply(splits.test), splits.classes)
     )
     assert values(load_run_split(run, "train")).max() == 1
     assert values(load_run_split(run, "train", data_note=data_record)).max() == np.float32(1 / 255)
@@ -195,15 +196,15 @@ def test_run_from_release_0_1_0_keeps_its_legacy_scaling(tmp_path: Path) -> None
         (["a", "b", "c", "d"], ["d", "b"], [3, 1]),
     ],
 )
-@pytest.mark.parametrize("rules", [1, 2])
+@pytest.mark.parametrize("reader", [1, None])
 def test_labels_of_new_data_map_to_the_training_class_indices(
-    run_labels: list[Any], other_labels: list[Any], expected: list[int], rules: Rules, tmp_path: Path
+    run_labels: list[Any], other_labels: list[Any], expected: list[int], reader: int | None, tmp_path: Path
 ) -> None:
-    if rules == 1 and run_labels[0] in (-1, "a"):
+    if reader == 1 and run_labels[0] in (-1, "a"):
         pytest.skip("release 0.1.0 did not support these labels")
     scipy.io.savemat(tmp_path / "own.mat", {"X": X, "y": np.resize(run_labels, 20)})
     scipy.io.savemat(tmp_path / "other.mat", {"X": X[:2], "y": other_labels})
-    run = config(str(tmp_path / "own.mat"), rules=rules)
+    run = config(str(tmp_path / "own.mat"), reader=reader)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         labels = load_other_split(run, str(tmp_path / "other.mat")).examples.labels
@@ -260,7 +261,7 @@ def test_label_column_is_guessed_with_a_warning_if_its_name_is_unknown(tmp_path:
     """The metadata that an earlier release saved lacks the name of the label column."""
     (tmp_path / "a.csv").write_text("a,b,class\n1,10,x\n2,30,y\n3,20,x\n4,10,y\n")
     run = config(str(tmp_path / "a.csv"), "none")
-    dataset = load(run.data.data, seed=3, scale="none", rules=UNTYPED_RULES)
+    dataset = load(run.data.data, seed=3, scale="none", upgrade=find_upgrade(4))
     content = json.loads(DataRecord(compute_fingerprint(dataset.train, dataset.test, 2), dataset.preparation).as_json())
     assert content.pop("label_column") == "class"
     data_record = DataRecord.from_json(json.dumps(content))

@@ -13,7 +13,7 @@ from torch.nn import functional as F
 import anabranch
 from anabranch.api.inputs import needs_integer_scaling
 from anabranch.api.targets import align_targets
-from anabranch.data import Dataset, Rules, as_dataset
+from anabranch.data import Dataset, as_dataset
 from anabranch.errors import DataError, UsageError
 from anabranch.objectives.numerics import FLOAT32
 from anabranch.utils.notices import Notice
@@ -109,8 +109,8 @@ def test_regression_learns_integer_targets(targets: Any) -> None:
 
 def test_token_ids_are_not_scaled_for_a_custom_module() -> None:
     ids = np.random.default_rng(0).integers(0, 50, size=(20, 3))
-    for kind, largest, rules in ((np.int64, 49, 2), (np.int16, 49, 2), (np.int64, 1, 1), (np.uint8, 1, 2)):
-        dataset = as_dataset((ids.astype(kind), ids[:, 0] % 3), own_module=True, rules=cast(Rules, rules))[0]
+    for kind, largest in ((np.int64, 49), (np.int16, 49), (np.uint8, 1)):
+        dataset = as_dataset((ids.astype(kind), ids[:, 0] % 3), own_module=True)[0]
         assert dataset.train.take(torch.arange(16)).x.max().ceil() == largest
     assert as_dataset((ids, ids[:, 0] % 3))[0].train.features.max() <= 1
     assert as_dataset((ids, ids[:, 0] % 3), own_module=True, scale="minmax")[0].train.features.max() <= 1

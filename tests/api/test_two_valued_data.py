@@ -7,7 +7,6 @@ import pandas as pd
 import pytest
 
 import anabranch
-from anabranch.cli.main import main
 from anabranch.training.run_directory import RunDirectory
 
 pytestmark = pytest.mark.slow
@@ -47,15 +46,3 @@ def test_two_valued_columns_beside_numbers_get_binary_units_and_are_stored(tmp_p
     assert json.loads((tmp_path / "run/data.json").read_text())["format"] == 10
     samples = anabranch.Density.load(tmp_path / "run").sample(50, steps=3)
     assert [set(samples[name]) for name in "abc"] == [{-1, 1}, {1, 2}, {0, 1}]
-
-
-def test_run_of_the_earlier_rules_keeps_its_gaussian_units(tmp_path):
-    table, run = write_table(tmp_path, np.where(BITS, 1, -1)), RunDirectory(tmp_path / "run")
-    command = ["train", table, "--labels", "none", "--model", "dbn:4-3", "--epochs", "2", "--out", str(run.path)]
-    assert main([*command, "--rules", "7"]) == 0
-    weights = run.read_model()
-    run.delete_results()
-    assert main([*command, "--auto-resume"]) == 0
-    assert run.read_model() == weights
-    assert [column.units for column in run.read_data_record().preparation.encoding] == [["continuous"]] * 4
-    assert json.loads(run.data.read_text())["format"] == 5

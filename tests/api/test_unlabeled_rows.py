@@ -43,12 +43,9 @@ def test_weights_depend_on_the_unlabeled_rows():
     assert not torch.equal(first, second)
 
 
-@pytest.mark.parametrize(
-    "options", [{"strategy": "averaging --rules 6"}, {"partition": "sorted", "workers": 2}], ids=str
-)
-def test_earlier_rules_and_partitions_by_class_use_only_labeled_rows(options):
-    with pytest.warns(UserWarning, match="(Dropping|cannot use the) 140 rows"):
-        assert count_examples(fit(make_table(), **options).summary) == (48, 48)
+def test_partitions_by_class_use_only_labeled_rows():
+    with pytest.warns(UserWarning, match="cannot use the 140 rows"):
+        assert count_examples(fit(make_table(), partition="sorted", workers=2).summary) == (48, 48)
 
 
 def test_unlabeled_rows_shape_the_encoding_and_may_have_other_values():

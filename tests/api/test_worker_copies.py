@@ -177,11 +177,11 @@ def test_partitioned_network_calls_a_replaced_forward_or_is_rejected():
     for each in (model, whole):
         double_output(each[0])
     with pytest.raises(UsageError, match="a replaced forward"):
-        train(model, 1, split=2)
-    torch.testing.assert_close(train(model, 1, split=2, cut="layers"), train(whole, 1))
+        train(model, 1, model_parallel=2)
+    torch.testing.assert_close(train(model, 1, model_parallel=2, parallelism="pipeline"), train(whole, 1))
 
 
 @pytest.mark.slow
 def test_compiled_forward_can_be_partitioned():
     compile_forward(model := build())
-    torch.testing.assert_close(train(model, 1, split=2), train(build(), 1, split=2))
+    torch.testing.assert_close(train(model, 1, model_parallel=2), train(build(), 1, model_parallel=2))

@@ -27,6 +27,9 @@ def write_data(folder: Path, name: str = "tiny.npz", **arrays: Any) -> str:
     labels = np.arange(EXAMPLES) % CLASSES
     patterns = rng.random((CLASSES, WIDTH)) < 0.5
     noisy = patterns[labels] ^ (rng.random((EXAMPLES, WIDTH)) < 0.1)
+    for row in range(EXAMPLES):  # Equal rows would be held out together.
+        while (noisy[:row] == noisy[row]).all(axis=1).any():
+            noisy[row] = patterns[labels[row]] ^ (rng.random(WIDTH) < 0.1)
     content: dict[str, Any] = {"x": noisy.astype(np.float32), "y": labels} | arrays
     folder.mkdir(parents=True, exist_ok=True)
     np.savez(folder / name, **{key: value for key, value in content.items() if value is not None})

@@ -43,12 +43,15 @@ STRATEGIES = ("allreduce", "averaging", "downpour", "hogwild", "easgd", "diloco"
 STRATEGIES += ("streaming-diloco", "decoupled-diloco", "gossip", "signsgd", "demo")
 RUNS |= {name: MLP | {"parallel": {"strategy": name, "workers": 3}} for name in STRATEGIES}
 RUNS |= {"admm": {"model": {"model": "mlp:16-8-6-3"}, "parallel": {"strategy": "admm"}}}
-RUNS |= {"split network": CNN | {"parallel": {"split": 2}}, "split layers": DBN | {"parallel": {"split": 2}}}
-PIPELINE = {"split": 2, "cut": "layers", "microbatches": 4, "recompute": True}
+RUNS |= {
+    "split network": CNN | {"parallel": {"model_parallel": 2}},
+    "split layers": DBN | {"parallel": {"model_parallel": 2}},
+}
+PIPELINE = {"model_parallel": 2, "parallelism": "pipeline", "microbatches": 4, "recompute": True}
 RUNS["pipeline"] = MLP | {"training": {"dtype": "bf16-mixed"}, "parallel": PIPELINE}
 RUNS["served"] = MLP | {"parallel": {"strategy": "downpour", "workers": 2, "server": "ranks:1"}}
-RUNS["vectors"] = DBN | {"parallel": {"strategy": "project-adam", "workers": 2, "push": "vectors"}}
-RUNS["vectors for all"] = MLP | {"parallel": {"strategy": "allreduce", "workers": 2, "push": "vectors"}}
+RUNS["vectors"] = DBN | {"parallel": {"strategy": "project-adam", "workers": 2, "push": "sufficient-factors"}}
+RUNS["vectors for all"] = MLP | {"parallel": {"strategy": "allreduce", "workers": 2, "push": "sufficient-factors"}}
 
 
 def train_and_get_errors(options: dict[str, Any], device: str, data: str, folder: RunDirectory) -> list[float]:

@@ -125,7 +125,7 @@ def check_fallbacks(world: Communicator, device: torch.device) -> None:
 
 def train(world: Communicator, backend: str, allreduce: str) -> float:
     options = {"data": "digits", "model": "mlp:64-8-10", "strategy": "allreduce", "workers": 3, "epochs": 1}
-    config = Config().with_options(**options, world=backend, allreduce=allreduce, batch_size=100)
+    config = Config().with_options(**options, backend=backend, allreduce=allreduce, batch_size=100)
     config = replace(config, training=replace(config.training, device=cast(Device, second_device.NAME)))
     summary = Trainer(resolve(config, load_data(config), 1), ProcessBackend(world)).train()
     return summary["tasks"][0]["error"] if summary else 0.0  # Only rank 0 gets a summary.

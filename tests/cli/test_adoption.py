@@ -80,7 +80,7 @@ def test_early_site_with_a_shorter_text_adopts_a_language_model_and_its_derived_
     east, west = (run.read_config() for run in job.runs.values())
     assert f"adopts the job's --model {GPT}" in job.read("west")
     assert [west[name] for name in ("learning_rate", "outer_momentum")] == [0.01, east["outer_momentum"]]
-    assert (west["split"], west["batch_size"]) == (processes, east["batch_size"])
+    assert (west["model_parallel"], west["batch_size"]) == (processes, east["batch_size"])
     assert job.runs["west"].read_summary()["test_loss"] < 3
     assert f"--model={GPT}" in job.run("status --token-file monitor.token")
 

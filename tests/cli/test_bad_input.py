@@ -549,7 +549,7 @@ def test_error_for_a_corrupt_checkpoint_names_the_damaged_file(
 
 def test_resume_rejects_unsupported_checkpoint_format(run: Path, capsys: Captured) -> None:
     state = checkpoints(run)[-1] / "state.json"
-    state.write_text(state.read_text().replace('"format": 4', '"format": 8'))
+    state.write_text(state.read_text().replace('"format": 7', '"format": 8'))
     assert_contains(error_message_of(capsys, 1, "train", "--resume", str(run)), "has format 8 * formats 1 to 7")
 
 
@@ -652,4 +652,4 @@ def run_folder(tmp_path: Path, data: str) -> Path:
 def test_resume_error_shows_standard_option_values(run: Path) -> None:
     directory = RunDirectory(run)
     with pytest.raises(UsageError, match="started without --push, and cannot be resumed with sufficient-factors"):
-        check_same_settings(directory, directory.read_config().with_options(push="vectors"))
+        check_same_settings(directory, directory.read_config().with_options(push="sufficient-factors"))

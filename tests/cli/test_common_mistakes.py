@@ -73,7 +73,7 @@ def test_misspelled_model_suggests_the_built_in_name(capsys: pytest.CaptureFixtu
         ("compare --strategies allreduce averaging", ["commas", "--strategies allreduce,averaging"]),
         ("train --ignore id name", ["commas", "--ignore id,name"]),
         ("train --backend nccl", ["--backend", "nccl", "simulated, mpi, torch", "--device cuda"]),
-        ("train --world=nccl", ["--backend", "nccl", "simulated, mpi, torch"]),
+        ("train --backend=nccl", ["--backend", "nccl", "simulated, mpi, torch"]),
         ("train --parallelism rows", ["--parallelism", "rows", "tensor, pipeline, hybrid"]),
         ("split --model mlp:8-8-2 --parallelism rows", ["--parallelism", "rows", "tensor, pipeline, hybrid"]),
     ],
@@ -110,7 +110,7 @@ def test_strategy_aliases_resolve_to_built_in_strategy_names(alias: str, strateg
 
 
 def test_backend_name_gloo_is_an_alias_for_torch() -> None:
-    assert parse_train("--backend gloo").parallel.world == "torch"
+    assert parse_train("--backend gloo").parallel.backend == "torch"
 
 
 @pytest.mark.parametrize(

@@ -79,7 +79,7 @@ def test_potts_rbm_can_score_impute_and_sample_categorical_data(order, monkeypat
     kind = np.random.default_rng(0).integers(0, 3, 300)
     table = pd.DataFrame({"kind": np.array(["fish", "bird", "dog"])[kind], "legs": 2 * kind, "wet": (kind == 0) * 1})
     seeds = "012"  # The score of so short a run varies by 0.1 between seeds, so the median one counts.
-    if order == "by position":  # as under rules 8
+    if order == "by position":
         monkeypatch.setattr("anabranch.data.tables.holdout.order_by_content", lambda *_: None)
         seeds = "0"
     for seed in seeds:

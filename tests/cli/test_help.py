@@ -17,7 +17,6 @@ from anabranch.experiments.comparison.options import CompareArguments
 from anabranch.strategies.registry.catalogue import CATALOGUE
 from anabranch.training.config.arguments import SimulateArguments, TrainArguments
 from anabranch.utils.command_line import list_options
-from anabranch.utils.option_names import to_standard_name
 
 KINDS = {"join": TrainArguments, "train": TrainArguments, "simulate": SimulateArguments, "compare": CompareArguments}
 
@@ -111,7 +110,9 @@ def test_every_option_is_listed_once_under_a_topic(command, show):
     rejected = {"simulate": {"resume", "backend"}, "compare": {"resume", "patience", "keep"}}.get(command, set())
     if rejected:
         rejected |= {"join", "token-file", "site", "start-sites", "min-sites", "deadline", "backup", "split-batches"}
-    assert sorted(find_listed(page)) == sorted({option.name for option in list_options(KINDS[command])} - rejected)
+    assert sorted(find_listed(page)) == sorted(
+        {option.name for option in list_options(KINDS[command])} - rejected - {"holdout", "reader"}
+    )
     assert command != "train" or "Other options" not in page
 
 
@@ -133,7 +134,7 @@ def test_help_is_an_overview_that_lists_the_topics(command, show):
 
 def test_page_of_each_strategy_lists_the_options_that_it_takes(show):
     for name, entry in CATALOGUE.items():
-        expected = {to_standard_name(flag).replace("_", "-") for flag in entry.takes} - {"hosting"}
+        expected = {flag.replace("_", "-") for flag in entry.takes} - {"hosting"}
         expected |= {"server", "shards", "copies", "reassign"} if entry.hosted else set()
         assert set(find_listed(show(f"train --help {name}"))) - {"allreduce"} == expected, name
 

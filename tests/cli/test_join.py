@@ -44,7 +44,7 @@ def test_site_is_killed_and_the_other_saves_waits_stops_and_resumes(strategy, pr
         "--batch-size",
         "16",
     ]
-    options += ["--join", address, "--min-replicas", "2", "--checkpoint-seconds", "1000", "--threads", "1"]
+    options += ["--join", address, "--min-sites", "2", "--checkpoint-seconds", "1000", "--threads", "1"]
     options += ["--parallelism", "fsdp", "--model-parallel", "2"] * (processes > 1)
     folders = {name: RunDirectory(tmp_path / name) for name in "ab"}
     a, b = (launcher.start(n, "train", *options, "--site", n, "--out", n, processes=processes) for n in "ab")
@@ -85,7 +85,7 @@ def test_killed_site_of_a_language_model_returns_to_the_running_job_with_the_sam
     _, address = launcher.start_coordinator()
     (tmp_path / "book.txt").write_text("The river splits and joins again. " * 300)
     command = "train book.txt --model transformer:layers=1,hidden=32,vocabulary=256,sequence_length=16 --max-steps 200"
-    command += f" --strategy diloco --every 5 --join {address} --min-replicas 2 --auto-resume --threads 1"
+    command += f" --strategy diloco --every 5 --join {address} --min-sites 2 --auto-resume --threads 1"
     folders = {name: RunDirectory(tmp_path / name) for name in "ab"}
     a, b = (launcher.start(name, *command.split(), "--site", name, "--out", name) for name in "ab")
     wait_until(lambda: len(folders["b"].read_membership()) > 1, 120)
@@ -168,7 +168,7 @@ def test_job_is_watched_while_a_site_fails_and_no_file_or_log_holds_a_token(path
         return len(status["losses"]) > 1 and [all(map(site.get, keys)) for site in status["sites"]] == [True, True]
 
     options = ["train", "--model", "mlp:64-200-10", "--strategy", "diloco", "--every", "8", "--max-steps", "1000000"]
-    options += ["--join", address, "--min-replicas", "2", "--threads", "1", "--tensorboard", "--auto-resume"]
+    options += ["--join", address, "--min-sites", "2", "--threads", "1", "--tensorboard", "--auto-resume"]
     commands = [[*options, *identify(f"{n}/2"), "--out", f"run{n}"] for n in range(2)]
     reader = identify("reader", "--read-only")
     first, second = (launcher.start(f"site{n}", *command) for n, command in enumerate(commands))
@@ -220,7 +220,7 @@ def test_sharded_sites_diverge_return_extend_and_pass_their_model_on_through_the
         assert main(["invite", f"{n}/2", *keys]) == 0
         (tmp_path / f"{n}.token").write_text(capsys.readouterr().out)
     runs = [RunDirectory(tmp_path / f"first{n}") for n in range(2)]
-    common = f"--join {address} --token-file #.token --min-replicas 2 --strategy diloco --every 4 --batch-size 4"
+    common = f"--join {address} --token-file #.token --min-sites 2 --strategy diloco --every 4 --batch-size 4"
     common += " --parallelism fsdp --model-parallel 2 --threads 1 --schedule constant --lr 0.02"
 
     def start(options, sites=(0, 1)):
@@ -265,7 +265,7 @@ def test_sharded_sites_diverge_return_extend_and_pass_their_model_on_through_the
 def test_site_that_returns_to_a_checkpoint_takes_the_other_with_it(is_running, launcher, tmp_path):
     _, address = launcher.start_coordinator()
     options = f"train --join {address} --model mlp:64-10 --strategy diloco --every 4 --keep-every 20 --threads 1"
-    options += " --min-replicas 2 --max-steps 1000000"
+    options += " --min-sites 2 --max-steps 1000000"
     runs = {name: RunDirectory(tmp_path / name) for name in "ab"}
     a, b = (launcher.start(name, *options.split(), "--site", name, "--out", name) for name in "ab")
     wait_until(lambda: all(200 in list_steps(run) for run in runs.values()), 120)
@@ -298,7 +298,7 @@ def test_site_that_returns_to_a_checkpoint_takes_the_other_with_it(is_running, l
 def test_sites_of_other_sizes_and_batches_train_together_and_one_returns_with_another_size(launcher, tmp_path):
     _, address = launcher.start_coordinator()
     options = f"train --join {address} --model mlp:64-31-10 --strategy streaming-diloco --every 8 --threads 1"
-    options += " --min-replicas 2 --max-steps 240 --lr 0.1 --checkpoint-seconds 0.2"
+    options += " --min-sites 2 --max-steps 240 --lr 0.1 --checkpoint-seconds 0.2"
     runs = {name: RunDirectory(tmp_path / name) for name in "ab"}
     a = launcher.start("a", *f"{options} --site a --out a --batch-size 8".split())
     sharded = "--parallelism fsdp --model-parallel"

@@ -11,7 +11,6 @@ from torch import nn
 from anabranch.api.loading import load_trained_run
 from anabranch.api.selection import load_run_split
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.objectives.evaluation.measures import classification_error
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import read_toml
 
@@ -41,7 +40,9 @@ def test_loaded_fine_tuned_dbn_reproduces_test_error(folder: Path) -> None:
     assert not torch.equal(weights[0], trained.dbn.layers[0].weight)  # Fine-tuning changed the network's copy.
     assert not weights[0].requires_grad
     test = load_run_split(trained.config).examples
-    error = classification_error(trained.network, test.chunks(dtype=torch.float64))
+    error = sum(int((trained.network(x.x).argmax(1) != x.y).sum()) for x in test.chunks(dtype=torch.float64)) / len(
+        test
+    )
     assert error == summary(folder / "dbn")["test_error"]
 
 

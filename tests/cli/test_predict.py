@@ -15,7 +15,6 @@ from torch import nn
 
 import anabranch
 from anabranch.cli.main import main
-from anabranch.data.legacy.rules import UNTYPED_RULES
 from anabranch.errors import DataError, UsageError
 
 pytestmark = pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
@@ -64,8 +63,6 @@ def test_categorical_and_missing_value_encoding_is_fitted_on_training_set_only()
     data, _ = anabranch.data.as_dataset(train_frame, test_frame, scale="none")
     assert data.train.features.tolist() == [[1, 0, 0, 0, 1], [3, 1, 0, 1, 0], [3, 0, 1, 0, 0], [8, 0, 0, 0, 1]]
     assert data.test.features.tolist() == [[15, 0, 0.25, 0.25, 0.5], [3, 1, 0, 1, 0]]
-    untyped, _ = anabranch.data.as_dataset(train_frame, test_frame, scale="none", rules=UNTYPED_RULES)
-    assert untyped.test.features.tolist() == [[100, 0, 0, 0, 0], [3, 1, 0, 1, 0]]
 
 
 def test_csv_row_with_too_few_cells_raises_data_error():
@@ -231,7 +228,7 @@ def test_held_out_dataframe_columns_are_matched_by_name(table):
 
 def test_identical_rows_get_identical_predictions_with_sampled_binarization(table):
     trained = fit("mlp", table, target="kind", binarise="sampled", epochs=1)
-    assert "[0, 1]" in trained.predictor.preparation.says
+    assert "[0, 1]" in trained.predictor.preparation.description
     assert np.ptp(trained.predict_proba(table.iloc[[0] * 9]), axis=0).max() < 1e-6
 
 

@@ -55,7 +55,7 @@ def test_reproduce_writes_tables_figures_and_results_json(
     assert [cell["name"] for cell in results["cells"]] == ["short", "other", "many"]
     command = results["cells"][0]["command"]
     assert command.startswith("anabranch train --backend single --dtype float32")
-    assert command.endswith("--steps plain")  # The stored command is complete, so that it can be rerun.
+    assert command.endswith("--defaults plain")  # The stored command is complete, so that it can be rerun.
     text = (folder / "results.md").read_text()
     assert "| all | ours | 9.00 |" in text
     assert "![Errors](figure-1.svg)" in text

@@ -9,9 +9,9 @@ import jsonschema
 import numpy as np
 import pytest
 from cli_helpers import TINY, error_message_of, interrupting_training, read_step_log, summary, write_data
+from traces import sum_seconds_by_rank
 
 from anabranch.cli.main import main
-from anabranch.simulation.trace import sum_seconds_by_rank
 
 SCHEMA = Path(__file__).parent.parent / "simulation" / "trace_schema.json"
 Captured = pytest.CaptureFixture[str]

@@ -67,7 +67,7 @@ def test_split_command_writes_plans_plots_trace_and_html_report(folder: Path, mo
         ),
         (["--model", MODEL, "--cluster", "laptop", "--ranks", "9"], "9 ranks on the 8 cores of laptop"),
         (["--model", MODEL, "--tasks-per-node", "33"], "33 ranks on a node with 32 cores"),
-        (["--model", MODEL, "--ranks", "2", "--memory", "0.1MB"], "No parallelism plan fits into 0.1 MB per process"),
+        (["--model", MODEL, "--ranks", "2", "--memory", "0.1MB"], "No parallelism plan fits into 100 kB per process"),
         (["--model", MODEL, "--memory", "plenty"], "Invalid size for --memory"),
         (["--model", MODEL, "--microbatches", "4", "--recompute"], "Add --parallelism pipeline and --microbatches 8"),
         (["--model", MODEL, "--batch-size", "0"], "--batch-size must be at least 1"),

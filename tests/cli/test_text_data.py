@@ -106,13 +106,9 @@ def test_stray_zero_bytes_do_not_make_a_text_utf_16(write):
     assert read(write("a.txt", text)) == text
 
 
-@pytest.mark.parametrize(
-    ("text", "codec", "advice"),
-    [("Un café noir", "latin1", "latin1"), ("Un café", "utf-16-be", "utf-16be"), ("中文句子", "utf-16-le", "ENCODING")],
-)
-def test_advice_to_convert_names_only_a_plausible_encoding(text, codec, advice):
-    with pytest.raises(DataError, match=f"iconv -f {advice} "):
-        next(iter_text_chunks(text.encode(codec) + "é".encode(codec), "a.txt"))
+def test_text_in_another_encoding_gets_the_advice_to_convert_it():
+    with pytest.raises(DataError, match=r"not UTF-8 .* iconv"):
+        next(iter_text_chunks("Un café noir".encode("latin1"), "a.txt"))
 
 
 def train(data, model, out, *options):

@@ -77,8 +77,10 @@ FORMS = {
 
 @pytest.mark.parametrize("says", FORMS)
 def test_every_form_gives_the_windows_of_the_text(says, tmp_path):
-    dataset = load(FORMS[says](tmp_path), rules=6 if FORMS[says] is shards else 7)  # 7 holds out the end of each shard.
-    assert says in dataset.preparation.says
+    dataset = load(
+        FORMS[says](tmp_path), reader=6 if FORMS[says] is shards else None
+    )  # 6 holds out the end of the last shard.
+    assert says in dataset.preparation.description
     assert (read_all(dataset.train), read_all(dataset.test)) == (list(TEXT[:4480]), list(TEXT[4480:]))
 
 

@@ -1,16 +1,13 @@
 """Folders of token ids: which files are trained on, held out and ignored, and the formats of other tools."""
 
-import json
 import tracemalloc
 import warnings
-from pathlib import Path
 
 import datasets
 import numpy as np
 import pyarrow as pa
 import pytest
 import torch
-from cli_helpers import interrupting_training, resume, summary
 from pyarrow import feather, parquet
 
 from anabranch.cli.main import main
@@ -211,7 +208,7 @@ def test_datatrove_states_the_type(size, companion, tmp_path):
     content = {"metadata": f"gpt2|{size}\n800\n800 T".encode(), "index": np.array([300, 800], "<u8").tobytes()}
     (tmp_path / f"00000_shuffled.ds.{companion}").write_bytes(content[companion])
     dataset = load(tmp_path)
-    assert f"as datatrove's {companion}" in dataset.preparation.says
+    assert f"as datatrove's {companion}" in dataset.preparation.description
     assert read_all(dataset.train).tolist() == ids[:640].tolist()
 
 
@@ -274,16 +271,13 @@ def test_another_binary_file_needs_its_type_or_a_model_of_bytes(name, tmp_path):
 @pytest.mark.parametrize(
     ("name", "content"),
     [
-        ("pairs.jsonl", b'{"question": "a", "answer": "b"}\n' * 10),
-        ("broken.json", b'{"text": "a' * 30),
         ("ids.bin", draw(0).astype("<u2").tobytes()),
         ("odd.bin", draw(0).astype("<u2").tobytes()[:-1]),
         ("model.bin", b"\x80\x04\x95" + bytes(range(256))),
-        ("book.tar", b"A river." * 40),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_gpt_reads_any_other_file_as_bytes(name, content, tmp_path):
+def test_gpt_reads_another_binary_file_as_bytes(name, content, tmp_path):
     (tmp_path / name).write_bytes(content)
     dataset, notices = load_with_notices(tmp_path / name, model=GPT)
     assert f"{name} is read as bytes" in notices
@@ -294,30 +288,3 @@ def test_gpt_still_refuses_a_missing_field_that_the_user_has_named(tmp_path):
     (tmp_path / "a.jsonl").write_text('{"body": "a"}\n')
     with pytest.raises((DataError, UsageError), match="no text in the field 'title'"):
         load(tmp_path / "a.jsonl", model=GPT, target="title")
-
-
-@pytest.mark.slow
-def test_a_run_of_release_0_3_resumes_with_its_files_and_its_split(tmp_path, monkeypatch):
-    for number, name in enumerate(("a.bin", "eval.bin", "wiki.bin")):
-        write(tmp_path / "ids" / name, draw(number, 160 if number == 2 else 320))
-    old = load(tmp_path / "ids", rules=6)
-    assert (find_files(old.train), find_files(old.test)) == ({0, 1}, {2})
-    command = [
-        "train",
-        str(tmp_path / "ids"),
-        "--model",
-        MODEL,
-        "--epochs",
-        "2",
-        "--checkpoint-seconds",
-        "0",
-        "--rules",
-        "6",
-    ]
-    assert main([*command, "--out", str(tmp_path / "whole")]) == 0
-    with interrupting_training(monkeypatch, saves=1):
-        assert main([*command, "--out", str(tmp_path / "run")]) != 0
-    assert resume(tmp_path / "run") == 0
-    assert summary(tmp_path / "run")["weights_sha256"] == summary(tmp_path / "whole")["weights_sha256"]
-    assert main(["evaluate", str(tmp_path / "run"), "--json", str(scores := Path(tmp_path, "scores.json"))]) == 0
-    assert json.loads(scores.read_text())["loss"] == pytest.approx(summary(tmp_path / "run")["test_loss"], rel=1e-4)

@@ -389,7 +389,7 @@ def home_card():
 def joining_site():
     """Run as the site RANK of a job in which site 1 dies in its second round, and site 2 then joins."""
     store, model = os.environ["COORDINATOR"], nn.Linear(1000, 5000).to("cuda")
-    optimizer, options = torch.optim.SGD(model.parameters(), 0.1), {"every": 2, "compress": "bf16", "min_replicas": 2}
+    optimizer, options = torch.optim.SGD(model.parameters(), 0.1), {"every": 2, "compress": "bf16", "min_sites": 2}
     with anabranch.spread(model, optimizer, "diloco", store=store, site=str(RANK), **options) as replica:
         while replica.steps < 6:
             if RANK == 1 and replica.steps == 3:

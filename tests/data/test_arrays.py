@@ -24,9 +24,9 @@ def test_memory_mapped_and_in_memory_loading_give_the_same_data(
     path = tmp_path / "a.npy"
     np.save(path, np.random.default_rng(0).normal(3, 2, (50, 4)))
     np.save(tmp_path / "a.labels.npy", np.arange(50) % 3)
-    read = load(str(path), scale="standard", seed=3, validation_fraction=validation)
+    read = load(str(path), scale="standard", seed=3, validation_fraction=validation, holdout="random")
     monkeypatch.setattr("anabranch.data.formats.catalogue.FORMATS", {".npy": partial(read_npy, map_above_bytes=100)})
-    mapped = load(str(path), scale="standard", seed=3, validation_fraction=validation)
+    mapped = load(str(path), scale="standard", seed=3, validation_fraction=validation, holdout="random")
     assert mapped.train.mapped
     for one, other in ((read.train, mapped.train), (read.test, mapped.test)):
         index = torch.randperm(len(one), generator=torch.Generator().manual_seed(0))

@@ -34,14 +34,14 @@ def list_rows(examples):
 
 
 @pytest.mark.parametrize("column", ["x", "color", "label"])
-def test_sorted_table_is_the_same_data_under_the_new_rules_only(column, tmp_path):
+def test_sorted_table_is_the_same_data_unless_its_rows_are_held_out_by_position(column, tmp_path):
     table = pd.concat([make_table(), make_table()[:20]])
     copy = table.sort_values(column, ascending=False)
     first = load(table, tmp_path / "a.csv")
     second = load(copy, tmp_path / "b.csv", shared=first.preparation)
     assert torch.equal(first.train.features, second.train.features)
     assert mark(first) == mark(second)
-    old = [mark(load(x, tmp_path / "c.csv", rules=8, shared=first.preparation)) for x in (table, copy)]
+    old = [mark(load(x, tmp_path / "c.csv", holdout="stratified", shared=first.preparation)) for x in (table, copy)]
     assert old[0].may_leak(old[1])
     assert "its copy has another order" in old[0].explain(old[1], is_text=False)
 
@@ -69,9 +69,9 @@ def test_rounded_copy_is_told_from_the_original(tmp_path):
     assert mark(first).may_leak(rounded)
 
 
-@pytest.mark.parametrize(("rules", "is_same"), [(9, True), (8, False)])
-def test_byte_order_mark_is_no_part_of_a_text_under_the_new_rules(rules, is_same, tmp_path):
-    config = Config().with_options(model="gpt:layers=1,width=16,heads=2,context=16", rules=rules)
+@pytest.mark.parametrize(("reader", "is_same"), [(None, True), (8, False)])
+def test_byte_order_mark_is_no_part_of_a_text_of_a_new_run(reader, is_same, tmp_path):
+    config = Config().with_options(model="gpt:layers=1,width=16,heads=2,context=16", reader=reader)
     marks = []
     for encoding in ("utf-8", "utf-8-sig"):
         (tmp_path / "book.txt").write_text("".join(f"Boat {n} passes the mill.\n" for n in range(50)), encoding)
@@ -79,9 +79,9 @@ def test_byte_order_mark_is_no_part_of_a_text_under_the_new_rules(rules, is_same
     assert (marks[0] == marks[1]) == is_same
 
 
-def test_run_that_starts_from_one_of_earlier_rules_keeps_its_test_rows(tmp_path):
+def test_run_that_starts_from_another_keeps_its_test_rows(tmp_path):
     make_table().to_csv(tmp_path / "a.csv", index=False)
     command = ["train", str(tmp_path / "a.csv"), "--target", "label", "--epochs", "1"]
-    assert main([*command, "--rules", "8", "--out", str(tmp_path / "old")]) == 0
+    assert main([*command, "--holdout", "stratified", "--out", str(tmp_path / "old")]) == 0
     assert main([*command, "--init-from", str(tmp_path / "old"), "--out", str(tmp_path / "new")]) == 0
-    assert "rules = 8" in (tmp_path / "new/config.toml").read_text()
+    assert 'holdout = "stratified"' in (tmp_path / "new/config.toml").read_text()

@@ -21,7 +21,6 @@ from anabranch.data.config import DataConfig
                 "data",
                 "test",
                 "reload_each_epoch",
-                "anew",  # deprecated
                 "length",
                 "as_pictures",
                 "pool",
@@ -39,4 +38,4 @@ def test_every_loader_argument_has_a_data_config_field_of_the_same_name(
 ) -> None:
     """`build_config` matches by name, so renaming a field would silently drop its option."""
     unmatched = set(inspect.signature(function).parameters) - {field.name for field in fields(DataConfig)}
-    assert unmatched == used_directly | {"ignore", "sample_weight", "categorical_columns", "numeric_columns", "rules"}
+    assert unmatched == used_directly | {"ignore", "sample_weight", "categorical_columns", "numeric_columns", "upgrade"}

@@ -19,13 +19,13 @@ def test_data_json_contents_survive_saving_and_loading(tmp_path: Path) -> None:
     assert dataset.preparation is not None
     text = DataRecord(compute_fingerprint(dataset.train, dataset.test, dataset.classes), dataset.preparation).as_json()
     stored = json.loads(text)
-    assert stored["format"] == 2
+    assert stored["format"] == 11
     assert [stored[name] for name in ("examples", "test_examples", "features", "classes")] == [24, 6, 3, 3]
     record = DataRecord.from_json(text)
     assert record.preparation is not None
-    assert record.sketch == compute_fingerprint(dataset.train, dataset.test, dataset.classes)
+    assert record.fingerprint == compute_fingerprint(dataset.train, dataset.test, dataset.classes)
     assert record.preparation.class_names == ("a", "b", "c")
-    assert record.preparation.says == dataset.preparation.says
+    assert record.preparation.description == dataset.preparation.description
     original, restored = dataset.preparation.scaling, record.preparation.scaling
     assert torch.equal(original.scale, restored.scale)
     assert torch.equal(original.shift, restored.shift)
@@ -35,8 +35,8 @@ def test_data_json_contents_survive_saving_and_loading(tmp_path: Path) -> None:
 def test_oldest_data_json_format_loads_without_preprocessing_settings() -> None:
     record = DataRecord.from_json(FORMAT_1_JSON)
     assert record.preparation is None
-    assert (record.sketch.examples, record.sketch.values) == (3, ((0.5, 1.0, 2.0), (0.0,)))
-    assert DataRecord.from_json(DataRecord(record.sketch).as_json()).sketch == record.sketch
+    assert (record.fingerprint.examples, record.fingerprint.values) == (3, ((0.5, 1.0, 2.0), (0.0,)))
+    assert DataRecord.from_json(DataRecord(record.fingerprint).as_json()).fingerprint == record.fingerprint
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"format": 2}', '{"format": 3}', '{"format": 2, "sketch": {}}'])
@@ -45,15 +45,10 @@ def test_malformed_data_json_raises_value_error(text: str) -> None:
         DataRecord.from_json(text)
 
 
-@pytest.mark.parametrize(
-    ("number", "options"), [(2, {}), (3, {"binarise": "threshold"}), (4, {"find_ids": lambda *_: "int64"})]
-)
-def test_data_json_is_written_in_the_oldest_format_that_can_hold_its_fields(
-    number: int, options: dict[str, Any], tmp_path: Path
-) -> None:
+@pytest.mark.parametrize("options", [{}, {"binarise": "threshold"}, {"find_ids": lambda *_: "int64"}])
+def test_data_json_has_the_fields_in_use(options: dict[str, Any], tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=np.arange(120).reshape(30, 2, 2), y=np.arange(30) % 2)
     dataset = load(str(tmp_path / "a.npz"), **options)
     text = DataRecord(compute_fingerprint(dataset.train, dataset.test, dataset.classes), dataset.preparation).as_json()
-    assert json.loads(text)["format"] == number
-    assert ('"ids"' in text) == ('"shape"' in text) == (number == 4)
+    assert ('"ids"' in text) == ('"shape"' in text) == ("find_ids" in options)
     assert DataRecord.from_json(text).as_json() == text

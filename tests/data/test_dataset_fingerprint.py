@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from anabranch.data import Dataset, Examples, Fingerprint, compute_fingerprint
-from anabranch.data.sketch import ROWS
+from anabranch.data.fingerprint import ROWS
 from anabranch.errors import DataError
 
 

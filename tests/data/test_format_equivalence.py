@@ -75,5 +75,5 @@ def test_every_format_loads_bitwise_identically_to_csv(kind: str, table: tuple[A
     assert one.preparation is not None
     assert other.preparation is not None
     # Only some formats name their label column.
-    summary = one.preparation.says.removesuffix(" (column 'label')")
-    assert other.preparation.says in (summary, f"{summary} (column 'label')", f"{summary} (column 'class')")
+    summary = one.preparation.description.removesuffix(" (column 'label')")
+    assert other.preparation.description in (summary, f"{summary} (column 'label')", f"{summary} (column 'class')")

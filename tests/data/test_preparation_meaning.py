@@ -7,7 +7,6 @@ import pandas as pd
 import pytest
 
 from anabranch.data import load
-from anabranch.data.legacy.rules import CURRENT_RULES
 
 pytestmark = pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 
@@ -53,6 +52,6 @@ def test_tables_differ_only_in_what_changes_their_training_rows(change, options,
         table = pd.DataFrame(np.random.default_rng(site).normal(size=(ROWS, 2)).round(3), columns=["girth", "height"])
         table["kind"] = np.where(table.girth > table.height, "oak", "ash")
         change(table, site).to_csv(path := tmp_path / f"{site}.csv", index=False)
-        dataset = load(str(path), target="kind", rules=CURRENT_RULES, **{"scale": "none"} | options)
+        dataset = load(str(path), target="kind", **{"scale": "none"} | options)
         meanings.append({topic: json.dumps(x) for topic, x in dataset.preparation.describe_meaning().items()})
     assert [topic for topic in meanings[0] if meanings[0][topic] != meanings[1][topic]] == topics

@@ -6,7 +6,6 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from anabranch.data import check_sharding, epoch_batches, shard, shard_length, smallest_batch, steps_per_epoch
-from anabranch.data.sharding import pass_batches
 from anabranch.errors import UsageError
 from anabranch.seeding import derive_seed, generator
 
@@ -69,7 +68,7 @@ def test_predicted_smallest_batch_size_equals_the_smallest_actual_batch(n: int, 
         for rank in range(size)
         for batches in (
             epoch_batches(n, 0, rank, size, 1, batch_size),
-            pass_batches(shard_length(n, rank, size), 0, rank, 1, batch_size),
+            torch.arange(shard_length(n, rank, size)).tensor_split(-(-shard_length(n, rank, size) // batch_size)),
         )
         for batch in batches
     ]

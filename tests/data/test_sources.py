@@ -2,6 +2,7 @@ import os
 import re
 import subprocess
 import sys
+import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -14,9 +15,10 @@ import torch
 from data_helpers import write_idx_folder
 from sklearn.datasets import load_digits
 
-from anabranch.data import SOURCES, Rules, check_unit_interval, load
+from anabranch.data import SOURCES, check_unit_interval, load
 from anabranch.data.sources import load_unscaled, report_out_of_memory
 from anabranch.errors import DataError, UsageError
+from anabranch.migrations.data import find_upgrade
 from anabranch.utils.notices import Notice
 
 HOME = os.environ.get("ANABRANCH_DATA")
@@ -269,30 +271,24 @@ def test_float64_features_are_loaded_without_loss_of_precision(tmp_path: Path) -
     assert {tuple(row) for row in loaded.x.tolist()} < {tuple(row) for row in x.tolist()}
 
 
-@pytest.mark.parametrize(("rules", "n"), [(3, 10), (2, 40)])
+@pytest.mark.parametrize(("reader", "n"), [(3, 10), (None, 40)])
 def test_current_loader_keeps_csv_rows_that_start_with_a_comment_character(
-    tmp_path: Path, rules: Rules, n: int
+    tmp_path: Path, reader: int | None, n: int
 ) -> None:
     """Earlier releases skipped these rows, and their runs must resume with the same data."""
     rows = "".join(f"{'A#%@'[i % 4]},{i / 8}\n" for i in range(40))
     (tmp_path / "signs.csv").write_text(f"sign,ink\n{rows}")
-    with pytest.warns(Notice):
-        loaded = load(str(tmp_path / "signs.csv"), labels="none" if rules == 3 else None, rules=rules)
+    with warnings.catch_warnings(action="ignore", category=Notice):
+        loaded = load(str(tmp_path / "signs.csv"), labels="none" if reader else None, upgrade=find_upgrade(reader))
     assert len(loaded.train) + len(loaded.test) == n
 
 
-@pytest.mark.parametrize(
-    ("names", "rules", "kind"),
-    [("pixel{}", 2, "pictures"), ("{}x7", 2, "pictures"), ("question {}", 3, "pictures"), ("question {}", 2, "table")],
-)
-def test_column_names_decide_whether_a_csv_file_holds_images(
-    tmp_path: Path, names: str, rules: Rules, kind: str
-) -> None:
-    """The result also depends on the version of the data loader."""
+@pytest.mark.parametrize(("names", "kind"), [("pixel{}", "pictures"), ("{}x7", "pictures"), ("question {}", "table")])
+def test_column_names_decide_whether_a_csv_file_holds_images(tmp_path: Path, names: str, kind: str) -> None:
     x = np.random.default_rng(0).integers(0, 2, (40, 64)) * np.array([[80, *[1] * 63]])
     head = ",".join(["age" if names.startswith("q") else names.format(0), *map(names.format, range(1, 64)), "label"])
     np.savetxt(tmp_path / "a.csv", np.column_stack([x, np.arange(40) % 2]), "%d", ",", header=head, comments="")
-    loaded = load(str(tmp_path / "a.csv"), rules=rules)
+    loaded = load(str(tmp_path / "a.csv"))
     assert loaded.preparation is not None
     assert loaded.preparation.kind == kind
 

@@ -7,7 +7,7 @@ from anabranch.experiments.comparison.terms import parse_candidates
 from anabranch.experiments.split_study import SplitArguments
 from anabranch.training.config.arguments import Arguments, SimulateArguments, TrainArguments, parse
 from anabranch.utils.command_line import parse_options
-from anabranch.utils.option_names import standardize_arguments
+from anabranch.utils.option_names import resolve_aliases
 
 KINDS: dict[str, type[Arguments]] = {
     "train": TrainArguments,
@@ -26,7 +26,7 @@ def parse_command(argv: Sequence[str]) -> Arguments | SplitArguments | None:
     if {"-h", "--help"} & {*options}:
         return None
     if command == "split":
-        return parse_options(SplitArguments, standardize_arguments(options), "anabranch split", "")
+        return parse_options(SplitArguments, resolve_aliases(options), "anabranch split", "")
     if command not in KINDS or "--resume" in options:
         return None
     if command == "simulate" and "--workers" in options:  # simulate parses this list separately

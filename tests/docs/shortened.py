@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from anabranch.cli.main import main
 from anabranch.utils.launch_info import count_torchrun_ranks
-from anabranch.utils.option_names import standardize_arguments
+from anabranch.utils.option_names import resolve_aliases
 
 
 @dataclass(frozen=True)
@@ -81,13 +81,13 @@ LISTS = {"simulate": ("--workers", (0, -1)), "compare": ("--strategies", (0,))}
 
 
 def shorten_command(argv: Sequence[str]) -> list[str]:
-    """Return the arguments after `anabranch`, with standard option names and all matching rules applied."""
+    """Return the arguments after `anabranch`, without aliases, and with all matching rules applied."""
     if not argv or "--help" in argv:
         return list(argv)
     if argv[0] == "doctor" and count_torchrun_ranks():  # there the self-test is the only check
         return list(argv)
-    if argv[0] in ("train", "simulate", "compare"):  # `sample --steps` is not an alias of `--defaults`
-        argv = standardize_arguments(argv)
+    if argv[0] in ("train", "simulate", "compare"):
+        argv = resolve_aliases(argv)
     result = list(argv)
     for rule in RULES:
         if argv[0] == rule.command and rule.only in (*argv, "") and not {*rule.unless} & {*argv}:

@@ -13,7 +13,6 @@ import anabranch
 from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies import CATALOGUE, DiLoCo, Elastic, ElasticSync, PostLocal, SampledAveraging
 from anabranch.utils.fields import options_of
-from anabranch.utils.option_names import STANDARD_NAMES
 
 FOLDER = "docs/algorithms"
 INDEX = read_page(f"{FOLDER}/index.md")
@@ -105,7 +104,7 @@ def test_strategy_page_shows_a_train_command_and_quotes_the_strategy_class(name:
 def test_option_table_lists_all_declared_strategy_options(name: str) -> None:
     section = expanded(page_of(name)).partition(f"\n## Options of {name}\n")[2].partition("\n## ")[0]
     options = [option for option in options_of(CATALOGUE[name].kind) if option.name not in ("rule", "hosting")]
-    declared = [STANDARD_NAMES.get(option.flag or "", option.name) for option in options]
+    declared = [option.name for option in options]
     listed = re.findall(r"^\|[^|]*\| `(\w+)` \|", section, flags=re.MULTILINE)
     assert listed == declared, f"{page_of(name)}.md needs: Options: `anabranch train --help {name}`"
 

@@ -28,7 +28,7 @@ from anabranch.cli.main import COMMANDS, _run_command
 from anabranch.errors import UsageError
 from anabranch.strategies.registry.catalogue import CATALOGUE
 from anabranch.utils.fields import option
-from anabranch.utils.option_names import STRATEGY_ALIASES, standardize_arguments
+from anabranch.utils.option_names import STRATEGY_ALIASES, resolve_aliases
 
 # The changelog also names the options of earlier releases.
 PAGES = [page for page in pages() if page != "CHANGELOG.md"]
@@ -42,7 +42,7 @@ OTHER_OPTIONS = {
     "--shm-size",  # Docker
 }
 FLAG = re.compile(r"(?<![\w-])--[a-z][\w-]*")
-SCRIPT = re.compile(r"(?:benchmarks(?:/\w+)?|compat|examples)/\w+\.py")
+SCRIPT = re.compile(r"(?:benchmarks(?:/\w+)?|examples)/\w+\.py")
 STRATEGIES = {*CATALOGUE, *STRATEGY_ALIASES}
 QUOTED_STRATEGY = re.compile(rf"""["']((?:{"|".join(STRATEGIES)}) --[^"']*)["']""")
 CUSTOM = f"{__name__}:Custom"
@@ -187,7 +187,7 @@ def find_error(program: str, mention: Mention) -> str | None:
         if mention.is_prose and re.match(r"the following arguments are required: \w", str(error)):
             # argparse reports an unknown option only once it has all positional arguments.
             return find_error(program, Mention(mention.line, program, ("1", *mention.arguments)))
-        last = re.escape(standardize_arguments(mention.arguments)[-1])
+        last = re.escape(resolve_aliases(mention.arguments)[-1])
         omission = rf"{last} needs a |argument {last}: expected |`anabranch \w+` needs "
         return None if mention.is_prose and re.match(omission, str(error)) else f"{program}: {error}"
     return None

@@ -88,7 +88,6 @@ def test_pipes_redirections_and_control_flow_require_a_real_shell(text: str) -> 
         ("train --epochs 50 --finetune-epochs 0", "train --epochs 1 --finetune-epochs 0"),
         ("train --resume runs/x", "train --resume runs/x"),
         ("train --help", "train --help"),
-        ("compare --world mpi", f"compare --backend simulated {SHORT_COMPARISON}"),
         ("compare --backend mpi", f"compare --backend simulated {SHORT_COMPARISON}"),
         ("sample runs/x --steps 100", "sample runs/x --steps 5"),
         ("simulate --model mlp:64-10 --workers 1,2,4", None),

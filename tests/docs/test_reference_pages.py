@@ -19,7 +19,6 @@ from anabranch.simulation.cluster import Cluster
 from anabranch.simulation.cluster.toml import list_builtin_clusters
 from anabranch.strategies import CATALOGUE
 from anabranch.training.config.defaults import Heuristics
-from anabranch.utils.option_names import STANDARD_NAMES, STANDARD_VALUES, STRATEGY_ALIASES
 
 REFERENCE = ROOT / "docs/reference"
 CLUSTER_PAGE, COMPATIBILITY_PAGE = "docs/reference/cluster-file.md", "docs/reference/compatibility.md"
@@ -113,25 +112,18 @@ def test_cluster_page_lists_every_builtin_cluster() -> None:
     assert sorted(listed) == list_builtin_clusters()
 
 
-def test_compatibility_page_pairs_standard_and_older_names() -> None:
-    rows = [[re.findall("`(.+?)`", cell) for cell in row] for row in parse_rows(COMPATIBILITY_PAGE) if len(row) == 2]
-    words = [[name.split()[-1].lstrip("-") for name in names] for row in rows for names in row]
-    listed = {pair for new, old in zip(words[::2], words[1::2], strict=True) for pair in zip(old, new, strict=True)}
-    pairs = [pair for names in (STANDARD_NAMES, *STANDARD_VALUES.values()) for pair in names.items()]
-    assert listed == {(old.replace("_", "-"), new.replace("_", "-")) for old, new in pairs}
-    assert all(f"{alias}`" in read(COMPATIBILITY_PAGE) for alias in STRATEGY_ALIASES)
-
-
 @pytest.mark.parametrize(
     ("file", "newest"),
     [
         ("`data.json`", "data.preparation:FORMAT"),
-        ("checkpoint", "training.checkpoint.format:TRIMMED_FORMAT"),
+        ("checkpoint", "training.checkpoint.format:FORMAT"),
         ("estimator", "estimators.persistence:FORMAT"),
         ("`Spread.state_dict`", "loop.saving.state:STATE_FORMAT"),
         ("Trainer callback", "integrations.frameworks.attachment:FORMAT"),
-        ("`terms.json`", "experiments.comparison.terms:FORMAT"),
-        ("`plan.json`", "simulation.planning.result:PLAN_FORMAT"),
+        ("`terms.json`", "migrations.experiments:TERMS_FORMAT"),
+        ("`plan.json`", "planning.result:PLAN_FORMAT"),
+        ("`config.toml`", "migrations.config:FORMAT"),
+        ("a job's definition", "sites.definition:DEFINITION_FORMAT"),
     ],
 )
 def test_compatibility_page_lists_every_stored_format(file: str, newest: str) -> None:

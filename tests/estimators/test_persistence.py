@@ -107,7 +107,7 @@ def test_saved_file_is_safetensors_with_json_metadata(tmp_path: Path) -> None:
     with safe_open(tmp_path / "rbm.safetensors", framework="np") as file:
         assert {"components_", "intercept_hidden_", "intercept_visible_", "h_samples_"} == set(file.keys())
         metadata = json.loads(file.metadata()["anabranch"])
-    assert metadata["format"] == 1
+    assert metadata["format"] == 2
     assert metadata["estimator"]["of"]["n_components"] == 5
 
 
@@ -133,7 +133,7 @@ def test_load_rejects_missing_truncated_and_unrelated_files(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"format": 2, "version": "9.0"}, r"was saved by Anabranch 9\.0 in a format that this version cannot read"),
+        ({"format": 3, "version": "9.0"}, r"was saved by Anabranch 9\.0 in a format that this version cannot read"),
         ({"estimator": {"is": "BernoulliRBM", "of": {"w": {"is": "array", "of": "v"}}}}, "is damaged"),
         ({"estimator": {"is": "BernoulliRBM"}}, "is damaged"),
         ({"estimator": 3}, "does not contain an estimator"),
@@ -142,7 +142,7 @@ def test_load_rejects_missing_truncated_and_unrelated_files(tmp_path: Path) -> N
     ],
 )
 def test_load_rejects_newer_formats_and_invalid_metadata(change: dict[str, Any], message: str, tmp_path: Path) -> None:
-    metadata = {"format": 1, "version": "0.1.0", "estimator": {"is": "BernoulliRBM", "of": {}}}
+    metadata = {"format": 2, "version": "0.1.0", "estimator": {"is": "BernoulliRBM", "of": {}}}
     save_file({"w": torch.zeros(1)}, tmp_path / "file", {"anabranch": json.dumps(metadata | change)})
     with pytest.raises(ValueError, match=message):
         BernoulliRBM.load(tmp_path / "file")

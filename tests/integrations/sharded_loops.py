@@ -2,12 +2,11 @@
 
 import functools
 import warnings
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from typing import Any
 from unittest.mock import patch
 
-import pytest
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
@@ -24,7 +23,6 @@ from anabranch.comm.base import sum_over_shards
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.errors import AnabranchError
 from anabranch.models.flat import FlatParameters
-from anabranch.utils.notices import Notice
 
 STEPS, SAVE_AT, EVALUATE_AT = 11, 5, 7
 
@@ -151,8 +149,7 @@ def train(run, save=None, load=None):
                 with torch.no_grad():
                     model(data[0])  # leaves the root's parameters gathered
                     is_edited = "edit synchronized" in run.features
-                    warns = pytest.warns(Notice, match="changed inside synchronized") if is_edited else nullcontext()
-                    with warns, replica.synchronized():
+                    with replica.synchronized():
                         if is_edited:
                             model.gate.add_(1)
                         loss = model(data[0])

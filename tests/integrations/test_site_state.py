@@ -139,7 +139,7 @@ def test_unusable_average_is_refused(averages, message):
     ("source", "is_site"), [("prepare", True), ("prepare", False), ("batches", True), ("batches", False), ("own", True)]
 )
 @pytest.mark.parametrize("pattern", ["late", "never", "five for one"])
-def test_each_batch_is_one_step_whichever_optimizers_step(pattern, source, is_site, recwarn):
+def test_each_batch_is_one_step_whichever_optimizers_step(pattern, source, is_site):
     model = make_model()
     first, second = optimizers = [torch.optim.SGD(model[number].parameters(), 0.01) for number in (0, 2)]
     site = {"store": dist.HashStore()} if is_site else {}
@@ -153,7 +153,6 @@ def test_each_batch_is_one_step_whichever_optimizers_step(pattern, source, is_si
             ):
                 take_step(model, optimizer, 0, number)
     assert (number, replica.steps) == (19, 20)
-    assert len(list_notices(recwarn, "optimizer is idle")) == (source != "prepare" and pattern != "five for one")
 
 
 @pytest.mark.parametrize("is_site", [False, True])

@@ -137,7 +137,7 @@ def test_loop_with_only_a_period_gets_auto_and_resumes_with_its_choice(coordinat
     def save(replica):
         states[replica.steps] = replica.state_dict()
 
-    options = {"every": 2, "min_replicas": None}
+    options = {"every": 2, "min_sites": None}
     whole = train(coordinator, 0, DEFAULT_STRATEGY, before_step=save, **options)
     said = " ".join(capsys.readouterr().err.split())
     assert "chosen local steps, which the sites merge every 2 steps. The settings" in said

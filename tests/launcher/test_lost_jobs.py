@@ -40,16 +40,17 @@ def test_random_life_loses_no_saved_step_and_ends_with_equal_weights(tmp_path, s
 
 
 @pytest.mark.parametrize("habits", [["shuffles"], pytest.param(["shuffles", "saves"], marks=pytest.mark.full_only)])
-def test_loop_without_out_resumes_its_copy_with_its_scheduler_and_then_deletes_it(life, habits):
+def test_loop_without_out_resumes_its_copy_in_a_renamed_folder_and_then_deletes_it(life, habits):
     output = flatten(life.host(*habits, FAIL_AT="13").finish())
     assert "its last training has failed" in output
     assert "resumes it from step 13" in output
     assert list(life.folder.glob("a/.anabranch/job-1/host/saved/**/*.safetensors"))
-    output = flatten(life.host(*habits).finish())
+    (life.folder / "a").rename(life.folder / "b")
+    output = flatten(life.host(*habits, machine="b").finish())
     assert "This site resumes from step 13" in output
     assert "epochs that are finished will be empty" in output
     assert life.read_steps() == list(range(1, 31))
-    assert life.read_result("a") == life.train_alone("shuffles")
+    assert life.read_result("b") == life.train_alone("shuffles")
     assert not list(life.folder.glob("**/*.safetensors"))
 
 
@@ -61,11 +62,11 @@ def test_script_that_restores_its_own_state_wins(life, habit):
     assert life.read_result("a") == life.train_alone()
 
 
-@pytest.mark.parametrize("habits", [[], pytest.param(["out"], marks=pytest.mark.full_only)])
-def test_job_resumes_after_its_folder_was_renamed(life, habits):
-    life.host(*habits, options=["--new"], FAIL_AT="13").finish()
+@pytest.mark.full_only
+def test_job_with_out_resumes_after_its_folder_was_renamed(life):
+    life.host("out", options=["--new"], FAIL_AT="13").finish()
     (life.folder / "a").rename(life.folder / "b")
-    assert "This site resumes from step 13" in flatten(life.host(*habits, machine="b").finish())
+    assert "This site resumes from step 13" in flatten(life.host("out", machine="b").finish())
     assert life.read_steps() == list(range(1, 31))
 
 

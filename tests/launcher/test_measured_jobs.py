@@ -85,9 +85,11 @@ def test_friend_who_joins_later_runs_no_trial(flag, start):
 
 
 @pytest.mark.full_only
-def test_second_training_of_a_command_counts_as_unchecked(start):
-    for site in read_results(start(*TWO_SITES, "--", *TRAINER, "transformers", "twice")):
+def test_second_training_counts_as_unchecked_and_its_trial_in_float16_scales_the_loss(start):
+    run = start(*TWO_SITES, "--", *TRAINER, "transformers", "twice", "float16")
+    for site in read_results(run):
         assert site["passes"] > site["steps"] == site["own steps"] == 8
+    assert "differs" not in run.output
 
 
 @pytest.mark.full_only
@@ -116,11 +118,6 @@ def test_loss_that_fits_only_if_it_is_compiled_keeps_its_microbatch_and_its_resu
     output = " ".join(run.output.split())
     assert "has run out of memory" not in output
     assert ("compare a batch with its parts" in output) == (flag == "--no-check")
-
-
-@pytest.mark.full_only
-def test_trial_in_float16_scales_its_loss(start):
-    assert "differs" not in start(*TWO_SITES, "--no-check", "--", *TRAINER, "transformers", "float16").finish()
 
 
 def test_sites_of_a_loop_use_the_rule_that_the_check_has_measured(start):

@@ -17,7 +17,7 @@ def train(coordinator, site, strategy, loop):
     layers = [model] if loop == "one" else [model[0], model[2]]
     optimizers = [torch.optim.AdamW(layer.parameters(), 0.05) for layer in layers]
     scaler = torch.amp.GradScaler("cpu", enabled=loop in ("scaled", "overflowing"))
-    options = {"every": 4, "store": coordinator.address, "site": str(site), "min_replicas": 2}
+    options = {"every": 4, "store": coordinator.address, "site": str(site), "min_sites": 2}
     with anabranch.spread(model, optimizers, strategy, **options) as replica:
         while replica.steps < 10:
             batch = torch.randn(8, 6, generator=torch.Generator().manual_seed(100 * site + replica.steps))

@@ -160,7 +160,7 @@ def test_strategy_that_was_not_compared_falls_back_on_the_law(compared):
 
 @pytest.mark.parametrize("name", ["comparison", "later-comparison", "steps-comparison"])
 def test_comparisons_of_earlier_releases_can_be_used(name):
-    for path in (ROOT / "compat" / "stored" / name).rglob("comparison.json"):
+    for path in (ROOT / "tests" / "migrations" / "stored" / name).rglob("comparison.json"):
         assert make_plan(None, comparison=path.parent).rows[0].total_seconds
 
 

@@ -25,7 +25,7 @@ from anabranch.strategies.sync.choice import (
 from anabranch.training.config.model import ModelDescription
 from anabranch.utils.accelerators import get_accelerator
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:The recommended row splits its batches")]
+pytestmark = [pytest.mark.slow]
 
 HOMES = {"sites": "1xrtx4090,1xrtx4090", "upload": "40Mbit/s", "latency": "20ms", "coordinator": "https://hub:443"}
 ADDING = "streaming-diloco --carry --every 24 --fragments 12 --delay 1"

@@ -17,7 +17,7 @@ import anabranch
 from anabranch.errors import UsageError
 from anabranch.planning.scripts import wrap_command, wrap_for_powershell
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:The recommended row splits its batches")]
+pytestmark = [pytest.mark.slow]
 
 TINY = "transformer:layers=1,hidden=32,vocabulary=256,sequence_length=16"
 HOSTILE = "-my data --x/$(touch made) 'it's\" `x`.txt"

@@ -16,7 +16,7 @@ from anabranch.planning.summary import format_summary
 from anabranch.planning.topology import RELAY_CAPACITY
 from anabranch.planning.verdict import find_best, list_verdict
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:The recommended row splits its batches")]
+pytestmark = [pytest.mark.slow]
 
 JOB = {"sites": 2, "gpus": 16, "tokens": "20B", "bandwidth": "1Gbit/s", "latency": "50ms", "curves": False}
 RELAY = "https://hub.example.org:29400"

@@ -54,8 +54,8 @@ def wait_for(path):
 
 
 def test_one_of_three_sites_may_be_missing_except_under_allreduce(plan):
-    assert " --min-replicas 2 " in plan["diloco"].commands[1]
-    assert " --min-replicas 3 " in plan["allreduce"].commands[1]
+    assert " --min-sites 2 " in plan["diloco"].commands[1]
+    assert " --min-sites 3 " in plan["allreduce"].commands[1]
     assert " --keep-every 200 " in plan["diloco"].commands[1]
 
 

@@ -10,7 +10,6 @@ import pytest
 import anabranch
 from anabranch.cli.main import main
 from anabranch.planning.result import PLAN_FORMAT
-from anabranch.utils.notices import Notice
 
 pytestmark = pytest.mark.slow
 
@@ -29,8 +28,7 @@ def list_site_names(row):
 
 @pytest.fixture(scope="module")
 def split_plan():
-    with pytest.warns(Notice, match=f"compares equal steps.*{KEY}"):
-        return make_plan("auto")
+    return make_plan("auto")
 
 
 def test_split_batches_have_one_speedup_at_equal_steps_and_a_lower_one_at_equal_loss(split_plan):
@@ -64,7 +62,7 @@ def test_stored_plan_has_the_key(split_plan, tmp_path):
 
 @pytest.mark.parametrize("number", range(1, PLAN_FORMAT))
 def test_plan_of_an_older_format_opens_and_gets_the_key(number):
-    folder = Path(__file__).parents[2] / "compat" / "stored" / STORED[number - 1] / "plan"
+    folder = Path(__file__).parents[2] / "tests" / "migrations" / "stored" / STORED[number - 1] / "plan"
     stored, plan = json.loads((folder / "plan.json").read_text()), anabranch.Plan.load(folder)
     assert stored["format"] == number
     expected = plan.alone_seconds / plan["auto"].equal_loss_seconds if number == 5 else stored.get("site_speedup")
@@ -78,6 +76,5 @@ def test_sites_have_the_names_in_their_commands_if_all_rows_split(split_plan):
 
 
 def test_sites_have_the_names_of_a_row_that_adds_batches_if_there_is_one():
-    with pytest.warns(Notice, match="splits its batches"):
-        plan = make_plan("auto", "diloco --every 30")
+    plan = make_plan("auto", "diloco --every 30")
     assert [site.name for site in plan.unequal_sites] == list_site_names(plan["diloco"])

@@ -6,16 +6,15 @@ from typing import Any
 import pytest
 
 from anabranch.errors import UsageError
+from anabranch.planning import TransformerSizes, profile_model
+from anabranch.planning.layout_search import choose_layout
 from anabranch.simulation import (
     ModelProfile,
     StepEstimate,
-    TransformerSizes,
     WorkerLayout,
-    choose_layout,
     estimate_step,
     load_cluster,
     predict_collective,
-    profile_model,
 )
 from anabranch.simulation.profiles import LayerProfile, MeasuredStep
 

@@ -78,7 +78,7 @@ def cluster(failures: tuple[Failure, ...]) -> Cluster:
 
 
 def run(strategy: Strategy, workers: int, servers: int, failures: tuple[Failure, ...]) -> Outcome:
-    load = Load("contrastive", parameters=41, flop=300, activities=16)
+    load = Load("contrastive", parameters=41, flop=300, activations=16)
     simulation = SimulationContext(cluster(failures), workers, None, {NAME: load}, "float32", servers)
     outcome, world = Outcome(), simulation.make_world()
 

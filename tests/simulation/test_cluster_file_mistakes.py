@@ -58,8 +58,8 @@ def test_sweep_warns_about_implausible_bandwidth_and_latency_and_states_their_un
 ) -> None:
     cluster = write_cluster(tmp_path, "bandwidth = 10\nlatency = 50")
     output = run_sweep(tmp_path, capsys, "--cluster", cluster, "--workers", "1,2", "--tasks-per-node", "1")
-    assert output.count("Link between nodes: 10 bytes/s, latency 50.0 s") == 1
-    assert "10 bytes/s in [network.between] is unusually low. The unit is bytes per second" in output
+    assert output.count("Link between nodes: 10 B/s, latency 50.0 s") == 1
+    assert "10 B/s in [network.between] is unusually low. The unit is bytes per second" in output
     assert "50.0 s in [network.between] is unusually high. The unit is seconds" in output
     assert "within a node" not in output
 

@@ -15,7 +15,7 @@ from anabranch.simulation.cost_wrappers import ChargedObjective, TimingOnlyObjec
 from anabranch.simulation.stage import SimulationContext
 from anabranch.types import Batch
 
-LOAD = Load("contrastive", parameters=38, flop=300, activities=16)
+LOAD = Load("contrastive", parameters=38, flop=300, activations=16)
 SPEED = Speed(flop_per_second=100.0, activities_per_second=16.0, parameters_per_second=38.0, updates_per_second=19.0)
 
 

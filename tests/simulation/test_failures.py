@@ -49,7 +49,7 @@ def cluster(failures: tuple[Failure, ...]) -> Cluster:
 
 
 def run(method: Strategy, workers: int, failures: tuple[Failure, ...]) -> Outcome:
-    load = Load("contrastive", parameters=41, flop=300, activities=16)
+    load = Load("contrastive", parameters=41, flop=300, activations=16)
     simulation = SimulationContext(cluster(failures), workers, None, {NAME: load}, "float32")
     counter, world = Counter(), simulation.make_world()
 

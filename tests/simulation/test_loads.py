@@ -22,7 +22,7 @@ def test_contrastive_divergence_operation_counts_match_hand_calculation() -> Non
     assert load == Load("contrastive", 784 * 500 + 784 + 500, 5 * 2 * 784 * 500, 500 + 784 + 500)
     assert load.parameters == len(flat_parameters(RBM(784, 500)))
     assert (
-        estimate_step_load(contrastive_divergence_matmuls(784, 500, k=3), "contrastive").activities
+        estimate_step_load(contrastive_divergence_matmuls(784, 500, k=3), "contrastive").activations
         == 3 * (500 + 784) + 500
     )
 
@@ -43,7 +43,7 @@ def test_backprop_operation_counts_match_hand_calculation() -> None:
 def test_overlapping_convolution_windows_count_each_activation_once() -> None:
     """3x3 filters on 6x6 pixels: 2 maps of 4x4, then 4 maps of 2x2, then 3 outputs."""
     matmuls = backprop_matmuls(((9, 2), (18, 4), (16, 3)), (16, 4, 1))
-    assert estimate_step_load(matmuls, "autograd").activities == (32 + 16 + 3) + (16 + 32)
+    assert estimate_step_load(matmuls, "autograd").activations == (32 + 16 + 3) + (16 + 32)
 
 
 def test_operation_counts_of_a_traced_module_match_the_analytic_estimate() -> None:
@@ -52,7 +52,7 @@ def test_operation_counts_of_a_traced_module_match_the_analytic_estimate() -> No
         estimate_step_load(mlp_matmuls([8, 4, 3]), "autograd"),
     )
     assert (counted.kind, counted.parameters, counted.flop) == (expected.kind, expected.parameters, expected.flop)
-    assert counted.activities == 2 * (4 + 4 + 3)  # outputs of linear, relu, linear, in both passes
+    assert counted.activations == 2 * (4 + 4 + 3)  # outputs of linear, relu, linear, in both passes
 
 
 def test_counting_the_operations_of_a_cnn_does_not_change_its_state() -> None:

@@ -7,13 +7,13 @@ import pytest
 from anabranch.errors import UsageError
 from anabranch.simulation.replica import count_values_per_weight, parse_memory
 from anabranch.utils.cores import get_machine_memory
-from anabranch.utils.formatting import format_memory_size
+from anabranch.utils.formatting import format_bytes
 
 
 def test_memory_sizes_are_parsed_and_formatted_with_units() -> None:
     assert parse_memory("8GB") == parse_memory("8 gb") == 8e9
     assert parse_memory("1.5GiB") == 1.5 * 2**30
-    assert [format_memory_size(size) for size in (8e9, 1.25e12, 3e6)] == ["8 GB", "1.25 TB", "3 MB"]
+    assert [format_bytes(size) for size in (8e9, 1.25e12, 3e6)] == ["8 GB", "1.25 TB", "3 MB"]
 
 
 @pytest.mark.parametrize("text", ["8", "GB", "-1GB", "0GB", "eight GB"])

@@ -48,7 +48,7 @@ def test_chosen_parallelism_plan_is_nearly_as_fast_as_the_fastest(model: str, cl
 def test_plan_cost_is_at_least_its_lower_bound() -> None:
     problem = make_problem(SMALL_CNN, "ethernet-1g")
     candidates = list(generate_plan_candidates(problem))
-    assert {candidate.plan.layout.cut for candidate in candidates} == {"units", "layers", "examples"}
+    assert {candidate.plan.layout.parallelism for candidate in candidates} == {"tensor", "pipeline", "hybrid"}
     for candidate in candidates:
         assert estimate_plan_cost(problem, candidate).seconds >= candidate.min_seconds * (1 - 1e-9), candidate.plan
 
@@ -85,13 +85,13 @@ def test_allreduces_of_model_shards_on_one_node_share_its_nic() -> None:
     shared = {
         candidate.plan.layout.ranks: candidate
         for candidate in generate_plan_candidates(problem)
-        if candidate.plan.layout.cut == "units"
+        if candidate.plan.layout.parallelism == "tensor"
     }
     one_per_node = replace(problem, per_node=1)
     dedicated = {
         candidate.plan.layout.ranks: candidate
         for candidate in generate_plan_candidates(one_per_node)
-        if candidate.plan.layout.cut == "units"
+        if candidate.plan.layout.parallelism == "tensor"
     }
     assert shared[4].exchange == pytest.approx(4 * dedicated[4].exchange, rel=0.02)
 
@@ -122,11 +122,11 @@ def test_tensor_parallelism_on_two_ranks_halves_the_memory_estimate() -> None:
     """A rank stores weights, gradients and momentum for the full model, or for half of each layer."""
     problem = make_problem("mlp:64-30-10", "laptop", 2)
     needed = {
-        candidate.plan.layout.cut if candidate.cut else "": problem.estimate_memory(candidate)
+        candidate.plan.layout.parallelism if candidate.cut else "": problem.estimate_memory(candidate)
         for candidate in generate_plan_candidates(problem)
     }
     assert needed[""] == 4 * 3 * (64 * 30 + 30 + 30 * 10 + 10)
-    assert needed["units"] == 4 * 3 * (64 * 15 + 15 + 30 * 5 + 5)
+    assert needed["tensor"] == 4 * 3 * (64 * 15 + 15 + 30 * 5 + 5)
 
 
 class CustomModule(nn.Module):

@@ -10,9 +10,10 @@ import jsonschema
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from traces import sum_seconds_by_rank
 
 from anabranch.comm.costs import KINDS, Ledger, Span
-from anabranch.simulation.trace import make_trace, serialize_trace, sum_seconds_by_rank, write_trace
+from anabranch.simulation.trace import make_trace, serialize_trace, write_trace
 
 SCHEMA = json.loads(Path(__file__).with_name("trace_schema.json").read_text())
 SPANS = [

@@ -98,7 +98,7 @@ def run_site(number, rank, address, token=None, sites=3):
         dist.init_process_group("gloo", f"file://{FOLDER}/site{number}", rank=rank, world_size=SHARDS)
         fully_shard(model)
     optimizer = torch.optim.SGD(model.parameters(), 1e-4)
-    options = {"every": 4, "store": address, "min_replicas": sites, "site": None if token else NAMES[number]}
+    options = {"every": 4, "store": address, "min_sites": sites, "site": None if token else NAMES[number]}
     with anabranch.spread(model, optimizer, "averaging", **options) as replica:
         while replica.steps < STEPS:
             take_step(model, optimizer, number, replica.steps)

@@ -152,12 +152,12 @@ def train_together(rank, size, shards, fault, strategy="diloco", *, survive=True
         )
     if IS_RELAYED and survive:
         relay, site = RELAYS[strategy], rank // shards
-        options = {"every": 4, "store": relay.address, "min_replicas": size // shards, **relay.invite(str(site))}
+        options = {"every": 4, "store": relay.address, "min_sites": size // shards, **relay.invite(str(site))}
         intercept_admission(strategy, site)
     optimizer = torch.optim.SGD(model.parameters(), 0.05)
     with anabranch.spread(module, optimizer, strategy, **options) as replica:
         if IS_RELAYED and survive:  # As with `survive`, the others continue without a site.
-            object.__setattr__(replica._elastic_group.membership.settings, "min_replicas", 1)
+            object.__setattr__(replica._elastic_group.membership.settings, "min_sites", 1)
         fault(rank)
         while replica.steps < (16 if strategy == "diloco" else 11):
             take_step(module, optimizer, rank // shards, replica.steps)
@@ -210,9 +210,9 @@ def kill_before_vote():
     check([result(process) for process in processes[1:]], [["012", "12", "12", "12"]])
 
 
-def run_site(coordinator, site, prepare=lambda: None, min_replicas=2, **options):
+def run_site(coordinator, site, prepare=lambda: None, min_sites=2, **options):
     prepare()
-    replica = train(coordinator, site, model=make_model(), min_replicas=min_replicas, **options)
+    replica = train(coordinator, site, model=make_model(), min_sites=min_sites, **options)
     return list_contributors(replica), replica.weights.tolist()
 
 
@@ -260,7 +260,7 @@ def start_site(coordinator, site, size, strategy, *, steps=11, copies=False, pre
             module = DistributedDataParallel(model) if copies else fully_shard(model)
         prepare()
         optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], 0.05)
-        settings = {"every": 4, "site": str(site), "min_replicas": 3, **coordinator.invite(str(site)), **options}
+        settings = {"every": 4, "site": str(site), "min_sites": 3, **coordinator.invite(str(site)), **options}
         with anabranch.spread(module, optimizer, strategy, store=coordinator.address, **settings) as replica:
             while replica.steps < steps:
                 take_step(module, optimizer, site, replica.steps)
@@ -334,7 +334,7 @@ def unequal_newcomers_catch_up():
 
         Membership.finish_round = finish_slowly
 
-    options = {"steps": 150, "min_replicas": 2, "fragments": 2, "delay": 1}
+    options = {"steps": 150, "min_sites": 2, "fragments": 2, "delay": 1}
     sites = [start_site(coordinator, n, n + 1, "streaming-diloco", prepare=pace, **options) for n in range(2)]
     wait_until((FOLDER / "round 1").exists)
     for site, size in ((2, 3), (3, 2)):
@@ -367,14 +367,14 @@ def visitors():
                 raise Crash
 
         with suppress(Crash):
-            train(coordinator, 0, steps=10**6, min_replicas=1, before_step=look)
+            train(coordinator, 0, steps=10**6, min_sites=1, before_step=look)
         return max(counts) - counts[5]
 
     stayer = fork(stay)
     wait_until((FOLDER / "started").exists)
     for site in (1, 2):
         leave = lambda replica: list_contributors(replica) and die()  # noqa: E731
-        os.waitpid(fork(lambda n=site, f=leave: train(coordinator, n, steps=10**6, min_replicas=1, before_step=f)), 0)
+        os.waitpid(fork(lambda n=site, f=leave: train(coordinator, n, steps=10**6, min_sites=1, before_step=f)), 0)
     (FOLDER / "left").touch()
     assert result(stayer) > (0 if IS_RELAYED else 5)  # The relay needs only one more socket for a visitor.
 
@@ -390,14 +390,14 @@ def exact_sites():
         return flatten(anabranch.fit(make_model(), data, **options, **more).model).tolist()
 
     address = Remote().address
-    sites = [fork(lambda n=n: fit(join=address, site=f"{n}/2", min_replicas=2)) for n in range(2)]
+    sites = [fork(lambda n=n: fit(join=address, site=f"{n}/2", min_sites=2)) for n in range(2)]
     first, second = map(result, sites)
     assert first == second
     torch.testing.assert_close(first, result(fork(lambda: fit(workers=2))), rtol=0, atol=1e-12)
 
     def loop(coordinator, site, fault):
         hook = lambda replica: fault and site == 1 and replica.steps == 5 and die()  # noqa: E731
-        replica = train(coordinator, site, "allreduce", every=None, before_step=hook, min_replicas=1, start_sites=2)
+        replica = train(coordinator, site, "allreduce", every=None, before_step=hook, min_sites=1, start_sites=2)
         return replica.steps, replica.weights.tolist()
 
     coordinator = Remote()

@@ -1,6 +1,5 @@
 """What sites compare, whose weights win, and the versions of the protocol and of the token."""
 
-import json
 from contextlib import closing
 from dataclasses import replace
 
@@ -15,13 +14,11 @@ from anabranch.job.checksums import project_values
 from anabranch.job.model_meaning import describe_meaning
 from anabranch.job.shared_settings import describe_module
 from anabranch.sites import Coordinator, Position, compare_properties
-from anabranch.sites.log.job import Job, Origin
+from anabranch.sites.log.job import Origin
 from anabranch.sites.log.origins import UNKNOWN_MODEL, Weights, compare_origins
-from anabranch.sites.transport.direct.handshake import reserve_store
 from anabranch.sites.transport.direct.store_client import StoreClient
 from anabranch.sites.transport.relay import hub
 from anabranch.sites.transport.relay.client import RelayClient
-from anabranch.sites.transport.relay.messages import Malformed, parse_message
 from anabranch.sites.transport.relay.tokens import Token
 
 
@@ -95,17 +92,9 @@ def expect_refusal(client, message):
         wait_until(lambda: client.wait(None))
 
 
-@pytest.mark.parametrize(("key", "version"), [("log 2", 2), ("protocol", 99)])
-def test_site_is_refused_at_a_store_that_another_version_uses(key, version, tmp_path):
-    PrefixStore("anabranch sites 1", store := FileStore(str(tmp_path / "old"))).set(key, "99")
-    expect_refusal(StoreClient(Coordinator(store=store), "a#1#0"), f"serves version {version} of the protocol")
-
-
-def test_site_of_version_2_finds_a_job_that_it_can_neither_join_nor_replace(tmp_path):
-    assert reserve_store(store := FileStore(str(tmp_path / "new"))) == reserve_store(store) == "8"
-    assert Job.from_log(store.get("log 2")).has_progress
-    with pytest.raises(Malformed, match="another version of the protocol"):
-        parse_message(json.dumps({"type": "settings", "digest": "h", "text": "{}"}))
+def test_site_is_refused_at_a_store_that_another_version_uses(tmp_path):
+    PrefixStore("anabranch sites 1", store := FileStore(str(tmp_path / "old"))).set("protocol", "99")
+    expect_refusal(StoreClient(Coordinator(store=store), "a#1#0"), "serves version 99 of the protocol")
 
 
 @pytest.mark.slow

@@ -11,7 +11,6 @@ import site_threads
 import torch.distributed as dist
 from site_threads import wait_until
 from time_limits import scale_timeout
-from torch.distributed import PrefixStore
 
 from anabranch.comm.torch.group import Rendezvous
 from anabranch.sites.log.events import Claim, Forget, Hello
@@ -102,14 +101,6 @@ def test_heartbeat_of_a_departed_site_is_deleted(monkeypatch):
         stayer.post(Forget(site="b#1"))
         wait_until(lambda: not coordinator.connect(1).check(["heartbeat b#1#0"]))
         assert [*stayer.job.roster] == ["a#1"]
-
-
-def test_sites_of_an_earlier_release_are_noticed_and_left_alone():
-    older = PrefixStore("anabranch sites 1", shared := dist.HashStore())
-    older.set("log", "their events")
-    with closing(StoreClient(Coordinator(store=shared), "a#1#0")) as client:
-        wait_until(lambda: client.has_older_sites)
-    assert older.get("log") == b"their events"
 
 
 @pytest.fixture

@@ -101,7 +101,7 @@ def test_two_sites_of_fit_equal_two_workers_bitwise(strategy, codec, coordinator
     options |= {"every": 4, "optimizer": "adamw", "learning_rate": 0.01}
     options |= {"progress": False, "threads": 1, "schedule": "cosine", "dtype": "float64"}
     expected = anabranch.fit(make_model(), data, workers=2, **options).model
-    options |= {"join": coordinator.address, "min_replicas": 2}
+    options |= {"join": coordinator.address, "min_sites": 2}
     names = ("0/2", "1/2")
     sites = [
         start(anabranch.fit, make_model(), data, site=n, **coordinator.invite_by_file(n), **options) for n in names
@@ -130,14 +130,14 @@ def test_job_waits_below_min_replicas_and_continues_with_a_newcomer(strategy, co
 @pytest.mark.parametrize("sites", [1, 3, pytest.param(16, marks=pytest.mark.full_only)])
 def test_defaults_work_with_any_number_of_sites(sites, coordinator, monkeypatch):
     monkeypatch.setenv(HEARTBEAT_SECONDS, str(scale_timeout(60)))  # The threads share one interpreter.
-    replicas = finish(*(start(train, coordinator, site, steps=5, min_replicas=sites) for site in range(sites)))
+    replicas = finish(*(start(train, coordinator, site, steps=5, min_sites=sites) for site in range(sites)))
     assert sorted(replica.rank for replica in replicas) == list(range(sites))
     assert {len(entry["contributors"]) for entry in replicas[0].membership_log if "contributors" in entry} == {sites}
 
 
 @pytest.mark.parametrize(("sites", "every", "notices"), [(2, None, 1), (2, 5, 0), (1, None, 0)])
 def test_loop_that_ends_within_its_first_round_gets_a_notice(sites, every, notices, coordinator, recwarn):
-    finish(*(start(train, coordinator, site, steps=5, every=every, min_replicas=sites) for site in range(sites)))
+    finish(*(start(train, coordinator, site, steps=5, every=every, min_sites=sites) for site in range(sites)))
     assert sum("step 5 of a round of 500. Set every to" in str(warning.message) for warning in recwarn) == notices
 
 
@@ -241,7 +241,7 @@ def test_no_update_is_left_out_if_each_site_has_other_labels(optimizer, rate, co
         model = nn.Sequential(nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 10))
         inner = {"sgd": torch.optim.SGD, "adamw": torch.optim.AdamW}[optimizer](model.parameters(), rate)
         rows = torch.isin(y, torch.tensor(labels)).nonzero().flatten()
-        options = {"every": 5, "store": coordinator.address, "site": site, "min_replicas": 3} | coordinator.invite(site)
+        options = {"every": 5, "store": coordinator.address, "site": site, "min_sites": 3} | coordinator.invite(site)
         with anabranch.spread(model, inner, "diloco", **options) as replica:
             while replica.steps < 150:
                 batch = rows[torch.randint(len(rows), (16,))]
@@ -274,13 +274,13 @@ def abandon_job(coordinator, saved_at, crashed_at):
         at_step(saved_at, lambda replica: states.append(replica.state_dict())), at_step(crashed_at, crash)
     )
     with pytest.raises(Crash):
-        train(coordinator, 0, min_replicas=1, before_step=hook, steps=32)
+        train(coordinator, 0, min_sites=1, before_step=hook, steps=32)
     return states[0]
 
 
 def test_untrained_site_waits_for_the_checkpoint_and_the_lost_rounds_are_reported(coordinator, recwarn):
     state = abandon_job(coordinator, 4, 13)
-    untrained = start(train, coordinator, 1, min_replicas=1, steps=24)
+    untrained = start(train, coordinator, 1, min_sites=1, steps=24)
     wait_until(lambda: any("has reached round 3, but this site's weights" in str(each.message) for each in recwarn))
 
     def has_newcomer(replica):  # It may be admitted at once.
@@ -288,9 +288,7 @@ def test_untrained_site_waits_for_the_checkpoint_and_the_lost_rounds_are_reporte
         return replica.size > 1 or protocol.admission.list_waiting(protocol.client.job)
 
     hook = at_step(4, lambda replica: wait_until(lambda: has_newcomer(replica)))
-    _, untrained = finish(
-        start(train, coordinator, 0, state=state, min_replicas=1, steps=24, before_step=hook), untrained
-    )
+    _, untrained = finish(start(train, coordinator, 0, state=state, min_sites=1, steps=24, before_step=hook), untrained)
     assert min(entry["step"] for entry in untrained.membership_log) >= 4
     assert any("continues from round 1, and has lost 2 rounds" in str(each.message) for each in recwarn)
 
@@ -301,11 +299,11 @@ def test_state_of_another_job_is_refused_whichever_has_more_rounds(is_resumed, c
     own = abandon_job(make_coordinator(), 4, 5) if is_resumed else None
     is_refused = threading.Event()
     hooks = join_hooks(at_step(9, await_newcomer), at_step(13, lambda _: is_refused.wait(scale_timeout(60))))
-    first = start(train, coordinator, 0, state=own, min_replicas=1, before_step=hooks)
+    first = start(train, coordinator, 0, state=own, min_sites=1, before_step=hooks)
     with coordinator.watch() as watcher:
         wait_until(lambda: watcher.job and watcher.job.position.round == 2)
     with pytest.raises(UsageError, match="holds the state of another job"):
-        train(coordinator, 1, state=unrelated, min_replicas=1)
+        train(coordinator, 1, state=unrelated, min_sites=1)
     is_refused.set()
     assert first.result(scale_timeout(100)).steps == 16
 
@@ -313,7 +311,7 @@ def test_state_of_another_job_is_refused_whichever_has_more_rounds(is_resumed, c
 def test_loop_adopts_the_options_that_it_was_not_given(coordinator, recwarn):
     first = start(train, coordinator, 0, outer_momentum=0.5)
     wait_for_job(coordinator)
-    _, second = finish(first, start(train, coordinator, 1, every=None, min_replicas=None))
+    _, second = finish(first, start(train, coordinator, 1, every=None, min_sites=None))
     assert list_contributors(second) == ["01"] * 4
     assert any("adopts the job's every=4, outer_momentum=0.5, min_sites=2" in str(each.message) for each in recwarn)
 
@@ -321,7 +319,7 @@ def test_loop_adopts_the_options_that_it_was_not_given(coordinator, recwarn):
 def test_job_with_other_settings_cannot_replace_an_unfinished_one(coordinator):
     abandon_job(coordinator, 4, 5)
     with pytest.raises(UsageError, match=r"every is 8 here.*unfinished at round 1\. To begin a new job"):
-        train(coordinator, 0, min_replicas=1, every=8)
+        train(coordinator, 0, min_sites=1, every=8)
 
 
 def test_state_with_more_rounds_replaces_a_job_that_began_without_it_and_that_site_keeps_its_own(
@@ -374,13 +372,13 @@ def test_state_with_more_rounds_replaces_a_job_that_began_without_it_and_that_si
 
 def test_job_without_a_finite_update_diverges(coordinator):
     with pytest.raises(DivergedError, match="all sites"):
-        train(coordinator, 0, min_replicas=1, before_step=spoil)
+        train(coordinator, 0, min_sites=1, before_step=spoil)
 
 
 def test_slow_site_is_left_out_after_the_deadline_and_rejoins(coordinator):
     is_late = threading.Event()
     lead = at_step(17, lambda replica: (is_late.set(), await_newcomer(replica)))
-    options = {"min_replicas": 1, "steps": 28, "deadline": scale_timeout(2)}
+    options = {"min_sites": 1, "steps": 28, "deadline": scale_timeout(2)}
     first = start(train, coordinator, 0, before_step=join_hooks(at_step(0, await_newcomer), lead), **options)
     wait_for_job(coordinator)
     slow = start(train, coordinator, 1, before_step=at_step(9, lambda _: is_late.wait(scale_timeout(60))), **options)
@@ -436,7 +434,7 @@ def test_job_trains_on_during_a_transfer_and_the_newcomer_applies_the_rounds(str
         wait_until(lambda: len(get_job(replica).members) == 2)
 
     hooks = join_hooks(at_step(0, await_newcomer), at_step(23, release))
-    options = {"steps": 36, "min_replicas": 1}
+    options = {"steps": 36, "min_sites": 1}
     first = start(train, coordinator, 0, strategy, before_step=hooks, **options)
     wait_for_job(coordinator)
     first, newcomer = finish(first, start(train, coordinator, 1, strategy, **options))
@@ -458,9 +456,9 @@ def test_view_of_the_job_from_before_the_admission_does_not_end_a_transfer(coord
 
     remember = at_step(0, lambda replica: views.append(replace(get_job(replica), transfers={})))
     hooks = join_hooks(remember, at_step(0, await_newcomer), at_step(11, look_back))
-    first = start(train, coordinator, 0, before_step=hooks, min_replicas=1)
+    first = start(train, coordinator, 0, before_step=hooks, min_sites=1)
     wait_for_job(coordinator)
-    newcomer = start(train, coordinator, 1, min_replicas=1)
+    newcomer = start(train, coordinator, 1, min_sites=1)
     first.result(scale_timeout(60))
     assert views[-1] is True
     finish(first, newcomer)
@@ -486,10 +484,10 @@ def test_error_that_ends_a_transfer_is_logged_and_the_next_try_succeeds(
 def test_newcomer_that_cannot_catch_up_learns_the_bandwidth_that_it_needs(coordinator, held_state, monkeypatch):
     monkeypatch.setattr(transfer, "_BACKLOG_SLACK_BYTES", 3 * transfer._LEAST_MEAN_BYTES)
     is_over = False
-    first = start(train, coordinator, 0, steps=10**6, min_replicas=1, before_step=lambda _: is_over and crash(_))
+    first = start(train, coordinator, 0, steps=10**6, min_sites=1, before_step=lambda _: is_over and crash(_))
     wait_for_job(coordinator)
     with pytest.raises(CommunicationError, match=r"cannot catch up with the rounds, which takes more than .*bit/s"):
-        train(coordinator, 1, min_replicas=1)
+        train(coordinator, 1, min_sites=1)
     is_over = True
     with pytest.raises(Crash):
         first.result(scale_timeout(60))
@@ -505,7 +503,7 @@ def test_sites_of_fit_differ_in_their_batches_and_their_parts_and_a_slow_one_ski
 
     data = torch.randn(48, 6), torch.arange(48) % 2
     options = {"test": data, "strategy": "diloco", "every": 12, "max_steps": 24, "learning_rate": 0.1, "threads": 1}
-    options |= {"join": coordinator.address, "min_replicas": 2, "deadline": 0.05, "progress": False, "dtype": "float64"}
+    options |= {"join": coordinator.address, "min_sites": 2, "deadline": 0.05, "progress": False, "dtype": "float64"}
     sites = [
         start(anabranch.fit, make_model(), data, site=name, **coordinator.invite_by_file(name), **options, **more)
         for name, more in [
@@ -586,9 +584,9 @@ def test_site_that_loads_its_state_late_still_contributes_its_update_in_flight(
 
 
 def test_site_that_ends_early_leaves_the_others_training(coordinator):
-    first = start(train, coordinator, 0, before_step=at_step(0, await_newcomer), min_replicas=1)
+    first = start(train, coordinator, 0, before_step=at_step(0, await_newcomer), min_sites=1)
     wait_for_job(coordinator)
-    assert train(coordinator, 1, steps=10, min_replicas=1).size == 1
+    assert train(coordinator, 1, steps=10, min_sites=1).size == 1
     assert list_contributors(first.result(scale_timeout(100))) == ["0", "01", "0", "0"]
 
 
@@ -617,10 +615,10 @@ def test_site_that_was_lost_from_a_finished_job_takes_part_in_a_new_run_even_if_
 
 
 def test_coordinator_of_a_finished_job_serves_its_sites_again_or_another_job(coordinator):
-    train(coordinator, 0, min_replicas=1)
-    assert list_contributors(train(coordinator, 1, min_replicas=1)) == ["1"] * 4
-    assert list_contributors(train(coordinator, 0, min_replicas=1)) == ["0"] * 4
-    assert list_contributors(train(coordinator, 1, min_replicas=1, every=8)) == ["1"] * 2
+    train(coordinator, 0, min_sites=1)
+    assert list_contributors(train(coordinator, 1, min_sites=1)) == ["1"] * 4
+    assert list_contributors(train(coordinator, 0, min_sites=1)) == ["0"] * 4
+    assert list_contributors(train(coordinator, 1, min_sites=1, every=8)) == ["1"] * 2
 
 
 def test_wait_for_missing_sites_ends_with_an_error(coordinator, monkeypatch):
@@ -635,7 +633,7 @@ def test_wait_for_missing_sites_ends_with_an_error(coordinator, monkeypatch):
 def test_weights_cannot_be_loaded_into_a_running_site(coordinator):
     load = at_step(2, lambda replica: replica.model.load_state_dict(make_model(5).state_dict()))
     with pytest.raises(UsageError, match="Load them before calling spread"):
-        train(coordinator, 0, min_replicas=1, before_step=load)
+        train(coordinator, 0, min_sites=1, before_step=load)
 
 
 @pytest.mark.parametrize(
@@ -648,7 +646,7 @@ def test_weights_cannot_be_loaded_into_a_running_site(coordinator):
         ("diloco", {"deadline": 5}, "deadline has no effect"),
         ("diloco", {"survive": True, "site": "a"}, "site has no effect"),
         ("diloco", {"store": "127.0.0.1:1", "site": "a b"}, "letters, digits"),
-        ("diloco", {"store": "127.0.0.1:1", "min_replicas": 0}, "at least 1"),
+        ("diloco", {"store": "127.0.0.1:1", "min_sites": 0}, "at least 1"),
         ("diloco", {"store": "127.0.0.1:1", "backend": "mpi"}, "Remove backend"),
         ("allreduce", {"store": "https://127.0.0.1:1", "overlap": True}, "Remove overlap"),
         ("diloco", {"store": "https://127.0.0.1:1"}, "needs a token.*ANABRANCH_TOKEN"),
@@ -681,7 +679,7 @@ def test_slow_trainer_logs_and_saves_although_it_skips_those_steps(coordinator, 
 
     settings = {"per_device_train_batch_size": 1, "max_steps": 12, "save_steps": 8, "logging_steps": 4}
     arguments = transformers.TrainingArguments(str(tmp_path), use_cpu=True, report_to=[], disable_tqdm=True, **settings)
-    options = {"store": coordinator.address, "site": "slow", "min_replicas": 2, **coordinator.invite("slow")}
+    options = {"store": coordinator.address, "site": "slow", "min_sites": 2, **coordinator.invite("slow")}
     callback = SpreadCallback("diloco", every=4, **options)
     data = [{"x": torch.ones(6, dtype=torch.float64)}] * 20
     trainer = transformers.Trainer(Model(), arguments, train_dataset=data, callbacks=[callback])
@@ -719,9 +717,7 @@ def test_trainer_that_joins_skips_the_steps_of_the_job(coordinator, make_coordin
     ]
     arguments = transformers.TrainingArguments(str(tmp_path), **settings)
     trainer = transformers.Trainer(model, arguments, train_dataset=data, callbacks=callbacks)
-    first = start(
-        train, coordinator, 0, steps=20, model=Model(), min_replicas=1, before_step=at_step(9, await_newcomer)
-    )
+    first = start(train, coordinator, 0, steps=20, model=Model(), min_sites=1, before_step=at_step(9, await_newcomer))
     wait_for_job(coordinator)
     trainer.train()
     assert model.seen == [step % 5 for step in range(12, 20)]

@@ -49,7 +49,7 @@ def train_in_order(coordinator, sites, *arguments, width=8, **options):
     futures = []
     with coordinator.watch() as watcher:
         for site in range(sites):
-            options |= {"model": make_model(site, width), "min_replicas": options.get("min_replicas", sites)}
+            options |= {"model": make_model(site, width), "min_sites": options.get("min_sites", sites)}
             futures.append(start(train, coordinator, site, *arguments, **options))
             wait_until(lambda: futures[-1].done() or (watcher.job and len(watcher.job.members) == len(futures)))
     return futures
@@ -187,7 +187,7 @@ def test_secret_is_not_sent_to_a_server_with_another_certificate(relay, tmp_path
 @pytest.mark.core
 def test_revoked_site_is_removed_at_once_and_the_others_learn_why(relay):
     def revoke(replica):
-        object.__setattr__(replica._elastic_group.membership.settings, "min_replicas", 2)  # once all three have started
+        object.__setattr__(replica._elastic_group.membership.settings, "min_sites", 2)  # once all three have started
         if replica.steps == 6 and replica.rank == 0 and not relay.server.status["drops"]:
             relay.keys.revoke("2")
             wait_until(lambda: relay.server.status["drops"])
@@ -388,7 +388,7 @@ def test_job_whose_last_site_has_exited_is_shown_as_stopped(relay):
             raise Crash
 
     with pytest.raises(Crash):
-        train(relay, 0, min_replicas=1, before_step=crash)
+        train(relay, 0, min_sites=1, before_step=crash)
     wait_until(lambda: relay.server.status["state"] == "stopped", 20)
     status = relay.server.status
     assert (status["round"], status["members"]) == (2, 0)
@@ -444,7 +444,7 @@ def test_refusal_of_a_proxy_is_named_without_its_password(relay, proxy, monkeypa
     assert "wrong-word" not in "".join(traceback.format_exception(caught.value))
     monkeypatch.setenv("NO_PROXY", "example.org,127.0.0.1")
     monkeypatch.setenv(JOIN_SECONDS, str(scale_timeout(60)))
-    assert train(relay, 0, min_replicas=1).steps == 16
+    assert train(relay, 0, min_sites=1).steps == 16
 
 
 def test_site_never_falls_back_from_tls(relay, monkeypatch):
@@ -452,7 +452,7 @@ def test_site_never_falls_back_from_tls(relay, monkeypatch):
     plain = Coordinator()
     relay.address = f"https://{plain.address}"
     with pytest.raises(UsageError, match="has not answered"):
-        train(relay, 0, min_replicas=1)
+        train(relay, 0, min_sites=1)
     with pytest.raises(DialError, match="like a coordinator without keys"):
         asyncio.run(fetch_status(replace(relay.make_relay("a"), port=plain.port), 1))
     assert plain.store.num_keys() <= 1  # torch's own

@@ -33,7 +33,7 @@ RULES: dict[str, dict[str, list[Any]]] = {
 OPTIONS: dict[str, list[Any]] = {
     "hosting": [Hosting(), Hosting("ranks", 1), Hosting("ranks", 2, "hashed"), Hosting("ranks", 2, copies=2)],
     "compress": ["none", "bf16", "int8", "topk:0.1"],
-    "push": ["gradients", "vectors", "auto"],
+    "push": ["gradients", "sufficient-factors", "auto"],
     "overlap": [False, True],
     "balance": [False, True],
     "every": [1, 3, 5],

@@ -23,7 +23,6 @@ from anabranch.training.config.parallel import strategy_fields
 from anabranch.training.config.schema import GROUPS, Config, ParallelOptions
 from anabranch.types import Step
 from anabranch.utils.fields import option, options_of
-from anabranch.utils.option_names import to_standard_name
 
 TINY = "--model mlp:64-8-10 --epochs 1 --workers 2 --threads 1"
 COMMANDS = {
@@ -101,7 +100,7 @@ def test_every_strategy_rejects_out_of_range_options(name: str) -> None:
     assert kind is not None
     for declaration in options_of(kind):
         if declaration.flag is not None and str(declaration.range):
-            flag = to_standard_name(declaration.flag).replace("_", "-")
+            flag = declaration.flag.replace("_", "-")
             with pytest.raises(UsageError, match=f"--{flag} .*must be {re.escape(str(declaration.range))}, not -1"):
                 strategy(name, Rule(), Options(**{declaration.flag: -1}))
 
@@ -110,7 +109,7 @@ def test_strategy_flags_do_not_collide_with_other_options() -> None:
     declared = {flag for entry in CATALOGUE.values() for flag in entry.takes} - {"hosting"}
     groups = [type(getattr(Config(), group)) for group in GROUPS]
     others = {f.name for group in groups if group is not ParallelOptions for f in fields(group)}
-    assert not declared & (others | {"strategy", "workers", "server", "shards", "reassign", "world", "threads"})
+    assert not declared & (others | {"strategy", "workers", "server", "shards", "reassign", "backend", "threads"})
     assert declared <= {f.name for f in fields(ParallelOptions)}
 
 

@@ -30,7 +30,8 @@ from anabranch.strategies import (
 )
 from anabranch.strategies.sync.fragments import Fragments
 from anabranch.testing.tasks import CLASSES, FEATURES, Quadratic, classifier, make_shard, train, train_on
-from anabranch.training.config.tables import stored_config
+from anabranch.training.config.schema import Config
+from anabranch.training.config.tables import read_toml
 from anabranch.types import Batch
 
 RULE = Rule("sgd", 0.1)
@@ -220,9 +221,9 @@ def test_sandblaster_does_not_reseed_an_objective_that_has_no_randomness():
 def test_stored_config_without_dirichlet_prior_defaults_to_uniform(tmp_path):
     anabranch.fit("mlp:64-10", "digits", partition="dirichlet:0.3", workers=2, epochs=1, out=tmp_path, progress=False)
     path = tmp_path / "config.toml"
-    assert stored_config(path).parallel.dirichlet_prior == "frequencies"
-    path.write_text(path.read_text().replace('dirichlet_prior = "frequencies"', ""))
-    assert stored_config(path).parallel.dirichlet_prior == "uniform"
+    assert read_toml(path, Config()).parallel.dirichlet_prior == "frequencies"
+    path.write_text(path.read_text().replace('dirichlet_prior = "frequencies"', "").replace("format = 1", ""))
+    assert read_toml(path, Config()).parallel.dirichlet_prior == "uniform"
 
 
 def test_run_resumed_from_an_old_checkpoint_does_not_apply_later_bug_fixes():

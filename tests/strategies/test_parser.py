@@ -106,10 +106,8 @@ NOT_IN_A_LOOP = {
     "downpour --copies 2 --reassign": Downpour(RULE, hosting=Hosting("ranks", 2, reassign=True, copies=2)),
     "downpour --compress int8": Downpour(RULE, compress="int8", hosting=Hosting("ranks", 1)),
     "allreduce --overlap --compress int8": Allreduce(RULE, overlap=True, compress="int8"),
-    "allreduce --push sufficient-factors": Allreduce(RULE, push="vectors"),
-    "allreduce --push=vectors": Allreduce(RULE, push="vectors"),
-    "fedavg --client-fraction 0.5": Averaging(RULE, take_part=0.5),
-    "fedavg --take-part 0.5": Averaging(RULE, take_part=0.5),
+    "allreduce --push sufficient-factors": Allreduce(RULE, push="sufficient-factors"),
+    "fedavg --client-fraction 0.5": Averaging(RULE, client_fraction=0.5),
 }
 
 
@@ -199,9 +197,9 @@ def test_an_option_cannot_be_set_twice():
 
 
 def test_a_comparison_keeps_the_words_as_they_were_written():
-    _, candidate = parse_candidates("fedavg --take-part=0.50 --momentum 0", 4)
-    assert candidate.options == ("--take-part=0.50", "--momentum", "0")
-    assert candidate.slug == "fedavg-take-part=0.50-momentum-0"
+    _, candidate = parse_candidates("fedavg --client-fraction=0.50 --momentum 0", 4)
+    assert candidate.options == ("--client-fraction=0.50", "--momentum", "0")
+    assert candidate.slug == "fedavg-client-fraction=0.50-momentum-0"
 
 
 def test_the_parser_and_the_command_line_have_the_same_options():

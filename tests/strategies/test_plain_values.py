@@ -42,7 +42,6 @@ SUBCLASSES = {
     # The tags and kinds of messages.
     *("SizedTag", "Tag", "Kind", "ServerKind", "BatchTag", "ReportKind", "OrderKind"),
     # Some keys of `fit_arguments()`, without which programs of release 0.2 raise a TypeError.
-    "OverridableKeyword",
 }
 
 

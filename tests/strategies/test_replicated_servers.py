@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 import torch
+from failure_schedules import Links, Schedule
 from torch import Tensor
 
 from anabranch.comm.costs import ScheduledFailure
@@ -17,7 +18,6 @@ from anabranch.strategies import Downpour, Hosting, Strategy
 from anabranch.strategies.project_adam import ProjectAdam
 from anabranch.strategies.sandblaster import Sandblaster
 from anabranch.testing import asynchronous
-from anabranch.testing.failures import Links, Schedule
 from anabranch.testing.tasks import classifier, make_shard, train_on
 
 SCHEDULES = 60

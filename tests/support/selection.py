@@ -10,11 +10,11 @@ from collections.abc import Iterator
 import pytest
 from sampling import sample_product
 
-TIERS = {"fast", "slow", "processes", "docs", "browser", "papers", "cuda", "benchmark", "checks"}
+TIERS = {"fast", "slow", "processes", "docs", "browser", "papers", "cuda", "benchmark", "checks", "stored"}
 TIER_OF_FOLDER = {"docs": "docs", "papers": "papers"}
 TIER_OF_FIXTURE = {"finished": "papers", "warm_python": "processes", "ranks": "processes"}
-# `.ci/run` has stages of its own for the first two, and leaves the others to `.ci/full`.
-TIERS_OUTSIDE_SELECTION = {"fast", "checks", "cuda", "benchmark"}
+# `.ci/run` has stages of its own for the first three, and leaves the others to `.ci/full`.
+TIERS_OUTSIDE_SELECTION = {"fast", "checks", "stored", "cuda", "benchmark"}
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

@@ -191,11 +191,11 @@ class Referee:
         if self._resumed:
             self._check_grace(*self._resumed)
         self._resumed, self._highest = None, 0 if job.is_finished else number
-        is_short = len(job.last.weights) < self._simulated.min_replicas and not job.is_finished
+        is_short = len(job.last.weights) < self._simulated.min_sites and not job.is_finished
         self._alone = [*self._alone, now] if is_short else []
         changes = [at for fault in self._faults for at in (fault.began, fault.ended) if at < math.inf]
         if sum(at > max(changes, default=0) for at in self._alone) > 2:
-            raise RuleBroken("The job trains on below min_replicas.")
+            raise RuleBroken("The job trains on below min_sites.")
 
     def _check_warning(self, job, lost):
         survivors = [site for site in map(self._sites.get, job.last.weights) if site.is_alive and site.has_trained]

@@ -117,7 +117,7 @@ class Trainer:
             coordinator,
             site.id,
             {"the model": site.model},
-            job.min_replicas,
+            job.min_sites,
             job.deadline,
             site_rank=self.rank,
             system=self.process,
@@ -386,7 +386,7 @@ class SimulatedJob:
         kinds = [[(1, False)], [(1, False)], [(2, True)], [(1, False), (2, True), (3, True), (2, False)]]
         self.kinds = rng.choice(kinds) if len(self.names) <= 3 else kinds[0]  # the processes, and whether they shard
         self.slow_site, self.slow_hosts = rng.choice([None, None, "b"]), rng.choice([[], ["a", "b", "newcomer"]])
-        self.min_replicas, self.deadline = rng.choice([1, 1, 2]), rng.choice([None, 0.2, 1.5 * TIMEOUT])
+        self.min_sites, self.deadline = rng.choice([1, 1, 2]), rng.choice([None, 0.2, 1.5 * TIMEOUT])
         self.pace, self.save_every = rng.choice([0.2, 0.6, 1.2]), rng.choice([1, 3, 10])
         self.loads_late, self.limit = rng.random() < 0.5, sys.maxsize
         self.long_preparation = ("b", rng.randrange(40))  # as for a large model. Most jobs end before that step.
@@ -401,7 +401,7 @@ class SimulatedJob:
         bases = [{}, {}, {"b": "ours"}, dict.fromkeys(self.names, "ours"), {"a": "ours", "b": "theirs"}]
         self.bases = {} if self.loads_late else random.Random(f"bases {seed}").choice(bases)
         self.referee = Referee(self)
-        options = ("kinds", "min_replicas", "deadline", "pace", "slow_site", "slow_hosts", "save_every", "loads_late")
+        options = ("kinds", "min_sites", "deadline", "pace", "slow_site", "slow_hosts", "save_every", "loads_late")
         self.referee.note(f"{len(self.names)} sites, " + ", ".join(f"{n}={getattr(self, n)}" for n in options))
 
     def run(self):

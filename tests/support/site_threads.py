@@ -128,7 +128,7 @@ def train(coordinator, site, strategy="diloco", *, steps=16, before_step=None, s
     """Train as the site with the number `site`, and return its `Spread` with `weights` and the `first` step."""
     model = model or make_model(site)
     optimizer = torch.optim.SGD(model.parameters(), 0.05)
-    options = {"site": str(site), "every": 4, "min_replicas": 2} | coordinator.invite(str(site)) | options
+    options = {"site": str(site), "every": 4, "min_sites": 2} | coordinator.invite(str(site)) | options
     options = {name: value for name, value in options.items() if value is not None}
     with anabranch.spread(model, optimizer, strategy, store=coordinator.address, **options) as replica:
         if state:

@@ -22,7 +22,7 @@ from anabranch.training.checkpoint.manager import CheckpointManager, Progress, l
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 
 PROGRESS = Progress({"task": "training"}, [], 0, [], 0, "")
-STORED = Path(__file__).parents[2] / "compat/stored"
+STORED = Path(__file__).parents[2] / "tests/migrations/stored"
 PATIENCE = 60  # seconds after which a test that would hang fails
 
 
@@ -215,7 +215,7 @@ def test_older_formats_open_and_are_saved_again_as_the_newest(number, run, tmp_p
         manager.save(restored.progress, restored.state, comm)
 
     SimulatedWorld(content["ranks"]).run(program)
-    assert json.loads((tmp_path / "new/checkpoints/000001/state.json").read_text())["format"] == 4
+    assert json.loads((tmp_path / "new/checkpoints/000001/state.json").read_text())["format"] == 7
     for rank in range(content["ranks"]):
         new = load_newest(tmp_path / "new/checkpoints", rank)
         torch.testing.assert_close(new.state.tensors, load_file(old / f"rank-{rank}.safetensors"), rtol=0, atol=0)

@@ -9,7 +9,6 @@ import torch
 from torch import nn
 
 from anabranch.data import Dataset, Examples
-from anabranch.data.legacy.rules import translate_rules
 from anabranch.models import flat_parameters
 from anabranch.objectives.numerics import FLOAT32, Numerics
 from anabranch.training.build import build_for_shapes, build_model, resolve_model
@@ -40,10 +39,6 @@ def test_default_layer_sizes_depend_on_input_width_and_image_shape(
 ) -> None:
     data = replace(dataset(width), image_shape=image_shape)
     assert [str(resolve_model(ModelDescription.parse(kind), data)) for kind in ("dbn", "mlp")] == [dbn, mlp]
-
-
-def test_runs_from_release_0_1_0_keep_the_old_default_layer_sizes() -> None:
-    assert str(resolve_model(ModelDescription.parse("dbn"), dataset(13), translate_rules(1))) == "dbn:13-200-200-500"
 
 
 @pytest.mark.parametrize("model", ["dbn:6-5-4", "mlp:6-5-3"])

@@ -54,14 +54,13 @@ def test_a_resumed_run_keeps_its_strategy(first, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("options", "strategy"), [([], "allreduce"), (["--rules", "6"], "averaging")])
-def test_the_command_says_that_one_pass_of_a_language_model_uses_allreduce(options, strategy, tmp_path, capsys):
+def test_the_command_says_that_one_pass_of_a_language_model_uses_allreduce(tmp_path, capsys):
     (tmp_path / "book.txt").write_text("A river leaves the main stream and joins it again. " * 20)
-    command = ["train", str(tmp_path / "book.txt"), "--model", GPT, "--workers", "2", "--epochs", "1", *options]
+    command = ["train", str(tmp_path / "book.txt"), "--model", GPT, "--workers", "2", "--epochs", "1"]
     assert main([*command, "--out", str(tmp_path / "run")]) == 0
-    assert ("Using allreduce" in capsys.readouterr().out) == (strategy == "allreduce")
+    assert "Using allreduce" in capsys.readouterr().out
     assert main([*command, "--out", str(tmp_path / "run"), "--auto-resume"]) == 0
-    assert json.loads((tmp_path / "run/summary.json").read_text())["strategy"] == strategy
+    assert json.loads((tmp_path / "run/summary.json").read_text())["strategy"] == "allreduce"
 
 
 @pytest.mark.slow

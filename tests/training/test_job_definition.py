@@ -18,7 +18,7 @@ from anabranch.errors import DataError, UsageError
 from anabranch.job.shared_settings import list_site_strategies
 from anabranch.sites import LOCAL, JobDefinition
 from anabranch.strategies.registry.catalogue import find
-from anabranch.training.config.kinds import JOB_OPTIONS, PUBLISHED_OPTIONS, SITE_OPTIONS
+from anabranch.training.config.kinds import JOB_OPTIONS, PUBLISHED_OPTIONS, SITE_TOPICS
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
 from anabranch.training.joining.adopting import adopt_options, read_job_options
 from anabranch.training.run_directory import RunDirectory
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice"
 
 
 def test_every_option_is_declared_once_as_the_jobs_or_the_sites():
-    assert Counter([*JOB_OPTIONS, *SITE_OPTIONS]) == Counter(list(OPTION_DECLARATIONS))
+    assert Counter([*JOB_OPTIONS, *" ".join(SITE_TOPICS.values()).split()]) == Counter(list(OPTION_DECLARATIONS))
 
 
 def test_every_option_of_a_strategy_for_sites_is_published_or_the_sites():
@@ -95,7 +95,7 @@ def table():
 
 
 def read(data, **options):
-    return as_dataset(data, rules=8, **options)[0]
+    return as_dataset(data, holdout="stratified", **options)[0]
 
 
 def publish(dataset):
@@ -109,7 +109,8 @@ def test_table_gets_the_same_inputs_and_split_with_its_own_published_preparation
     assert torch.equal(first.train.labels, second.train.labels)
     text = DataRecord(compute_fingerprint(second.train, second.test, 3), second.preparation).as_json()
     assert json.loads(text)["format"] == 11
-    assert DataRecord.from_json(text).shared_preparation.class_names == ("ash", "elm", "oak")
+    assert DataRecord.from_json(text).preparation.is_shared
+    assert DataRecord.from_json(text).preparation.class_names == ("ash", "elm", "oak")
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,8 @@ from anabranch.models import mlp
 from anabranch.objectives import BackPropagation, back_propagation
 from anabranch.objectives.feedforward import FusedBackPropagation
 from anabranch.training import device
-from anabranch.training.config.tables import stored_config
+from anabranch.training.config.schema import Config
+from anabranch.training.config.tables import read_toml
 from anabranch.types import Batch
 
 X = torch.rand(120, 300, generator=torch.Generator().manual_seed(0))
@@ -66,7 +67,7 @@ def test_autotuned_matmul_backend_is_stored_and_reused_on_resume(tmp_path, monke
     for fastest in ("tiled", "torch"):
         monkeypatch.setattr(device, "select_backends", lambda *_, fastest=fastest: fastest)
         large = weights("mlp:300-8-3", workers=2, out=tmp_path, resume=True)
-        assert stored_config(tmp_path / "config.toml")["products"] == "tiled"
+        assert read_toml(tmp_path / "config.toml", Config())["matmul"] == "tiled"
     assert torch.equal(large, weights("mlp:300-8-3", workers=2, matmul="tiled"))
     assert not torch.equal(large, small)
 

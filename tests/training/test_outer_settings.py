@@ -60,8 +60,8 @@ def test_settings_go_from_averaging_to_the_published_ones(sites, rate):
         ({"workers": 2, "strategy": "streaming-diloco", "every": None, "max_steps": 9000}, 90, 2),
         ({"workers": 2, "max_steps": None, "epochs": 3, "accumulate": 2}, 75, 2),
         ({"workers": 2, "max_steps": 9000, "epochs": 1}, 50, 2),
-        ({"site": "1/8", "min_replicas": 3}, 50, 8),
-        ({"site": "east", "min_replicas": 3}, 50, 3),
+        ({"site": "1/8", "min_sites": 3}, 50, 8),
+        ({"site": "east", "min_sites": 3}, 50, 3),
         ({"site": "east"}, 50, 2),
         ({"site": "east", "max_steps": None, "epochs": 1}, 100, 2),
     ],
@@ -70,9 +70,8 @@ def test_rounds_and_sites_are_counted(options, rounds, sites):
     assert resolve(**options) == choose_outer_settings(rounds, sites)
 
 
-def test_short_period_gets_little_momentum_except_in_a_stored_run():
+def test_short_period_gets_little_momentum():
     assert resolve(workers=2, every=2) == (0.93, 0.17)
-    assert resolve(workers=2, every=2, rules=7) == choose_outer_settings(250, 2)
 
 
 @pytest.mark.parametrize(
@@ -82,8 +81,7 @@ def test_short_period_gets_little_momentum_except_in_a_stored_run():
         ({"max_steps": 100_000}, 500),
         ({"strategy": "streaming-diloco", "fragments": 8, "delay": 3}, 24),
         ({"every": 400}, 400),
-        ({"rules": 7}, None),
-        ({"steps": "plain"}, None),
+        ({"defaults": "plain"}, None),
     ],
 )
 def test_default_period_fits_the_length_of_a_new_run(options, every):
@@ -92,7 +90,7 @@ def test_default_period_fits_the_length_of_a_new_run(options, every):
 
 
 def test_other_runs_keep_their_values():
-    assert resolve(steps="plain") == resolve(rules=6) == resolve(strategy="slowmo") == (None, None)
+    assert resolve(defaults="plain") == resolve(strategy="slowmo") == (None, None)
     assert resolve(nn.Linear(2, 2)) == (None, None)
     assert resolve(outer_momentum=0.3) == (None, 0.3)
 
@@ -122,7 +120,7 @@ def test_winner_of_a_comparison_chooses_again_for_its_own_length(tmp_path):
 @pytest.mark.slow
 def test_newcomer_adopts_the_settings_of_the_job_unless_it_has_its_own(tmp_path):
     coordinator = Coordinator()
-    site = {"join": coordinator.address, "min_replicas": 2, "max_steps": 4, "optimizer": "muon"}
+    site = {"join": coordinator.address, "min_sites": 2, "max_steps": 4, "optimizer": "muon"}
     strategy = "diloco --every 2 --outer-learning-rate 0.9 --outer-momentum"
     waiting = start(fit, f"{strategy} 0.25", site="first", **site)
     key = f"anabranch sites 1/log {PROTOCOL}"

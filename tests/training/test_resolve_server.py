@@ -55,6 +55,6 @@ def test_log_explains_that_the_strategy_requires_a_parameter_server(lines) -> No
 
 
 def test_parameter_server_uses_the_same_model_parallel_size_as_the_workers() -> None:
-    config = Config().with_options(strategy="downpour", workers=2, split=2)
+    config = Config().with_options(strategy="downpour", workers=2, model_parallel=2)
     resolved = SimulatedWorld(6).run(lambda comm: resolve_server(config, comm))[0]
     assert (resolved["server"], resolved["workers"], resolved.layout.ranks) == ("ranks:1", 2, 6)

@@ -37,20 +37,6 @@ def test_resuming_with_changed_data_raises_data_error(tmp_path: Path) -> None:
     assert folder.data.read_bytes() == fingerprint
 
 
-def test_resumed_run_reuses_its_original_input_scaling(tmp_path: Path) -> None:
-    """Release 0.1.0 always divided bytes by 255, and integers of other types by their maximum."""
-    bits = torch.arange(24, dtype=torch.uint8).reshape(12, 2) % 2
-    for stored, old_scale in ((bits, 1 / 255), (bits.float() * 5, 1 / 5)):
-        original = Dataset("bits", Examples(stored[:9] * old_scale), Examples(stored[9:] * old_scale))
-        now = Dataset("bits", Examples(stored[:9]), Examples(stored[9:]))
-        folder = RunDirectory(tmp_path / str(stored.dtype))
-        folder.path.mkdir()
-        check_on_one_rank(original, folder)
-        for rescaled in SimulatedWorld(2).run(lambda comm, now=now, folder=folder: check_same_data(now, comm, folder)):
-            assert torch.allclose(rescaled.train.take(torch.arange(9)).x, original.train.features)
-            assert torch.allclose(rescaled.test.take(torch.arange(3)).x, original.test.features)
-
-
 @pytest.mark.parametrize("content", ["", "[1]", '{"examples": 9}', '{"values": [], "colour": 3}'])
 def test_damaged_data_fingerprint_raises_checkpoint_error(content: str, tmp_path: Path) -> None:
     folder = RunDirectory(tmp_path)

@@ -45,7 +45,7 @@ def measured(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Precision, int]]:
 
 def speeds(span: MeasuredWork, work: StepWork | None = WORK, backend: str = "plain") -> dict:
     task = {"task": "training", "examples": span.examples, "seconds": span.seconds}
-    numerics = Numerics("bf16-mixed", products=backend)
+    numerics = Numerics("bf16-mixed", matmul=backend)
     (result,) = with_speeds([task], {"training": work} if work else {}, {"training": span}, numerics)
     return {key: value for key, value in result.items() if key not in task}
 
@@ -137,7 +137,7 @@ def run(
     rows = Examples(torch.zeros(examples, 8), torch.arange(examples) % 3)
     config = Config(
         model=ModelOptions(model=model),
-        parallel=ParallelOptions(workers=4, world=backend, threads=1),  # type: ignore[arg-type]
+        parallel=ParallelOptions(workers=4, backend=backend, threads=1),  # type: ignore[arg-type]
         training=TrainingOptions(batch_size=125, gibbs_steps=gibbs_steps, pretraining=pretraining),  # type: ignore[arg-type]
         finetuning=FineTuningOptions(finetune_batch_size=50, finetune_workers=finetune_workers),  # type: ignore[arg-type]
     )

@@ -40,11 +40,7 @@ def test_empty_toml_file_has_no_tables(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (
-            'a = 1\nb = "Zürich"\n'.encode("cp1252"),
-            "is not valid UTF-8: line 2 contains the byte 0xfc, probably from another encoding",
-        ),
-        ("a = 1\n".encode("utf-16") + b"x", "is not valid UTF-16: line 2 contains the byte 0x78, "),
+        ("a = 1\n".encode("utf-16") + b"x", "is not valid TOML: "),
         (b"a = ", "is not valid TOML: "),
         (
             "a = 1\nb = “no”\n".encode(),
@@ -67,3 +63,8 @@ def test_malformed_toml_raises_usage_error_with_path_and_cause(content: bytes, m
 def test_missing_toml_file_raises_usage_error(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"Cannot read the configuration file .*no\.toml: No such file or directory\."):
         read_tables(tmp_path / "no.toml", "configuration")
+
+
+def test_windows_1252_is_read(tmp_path: Path) -> None:
+    (tmp_path / "c.toml").write_bytes('name = "Zürich"'.encode("cp1252"))
+    assert read_tables(tmp_path / "c.toml", "cluster") == {"name": "Zürich"}

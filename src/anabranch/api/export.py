@@ -146,7 +146,7 @@ def _make_example_ids(network: nn.Module, data_note: DataRecord, dtype: torch.dt
     if data_note.preparation is None or not data_note.preparation.scaling.ids:
         return None
     # The ids are ones, because zero is often the padding id.
-    examples = data_note.preparation.scaling.apply(Examples(torch.ones(2, data_note.sketch.features)))
+    examples = data_note.preparation.scaling.apply(Examples(torch.ones(2, data_note.fingerprint.features)))
     examples = replace(examples, shape=find_input_shape(network, examples, data_note.preparation.shape, dtype))
     return examples.take(torch.arange(2), dtype).x
 

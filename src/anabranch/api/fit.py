@@ -1,6 +1,5 @@
 """`anabranch.fit`, the main entry point for training a model from Python."""
 
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -16,7 +15,7 @@ from anabranch.api.options import as_cluster
 from anabranch.api.result import Fit
 from anabranch.api.session import execute_fit
 from anabranch.api.strategy_argument import FIT, advise_on_keyword, configure_fit
-from anabranch.comm.launchers import World
+from anabranch.comm.launchers import BackendName
 from anabranch.comm.native import AllreduceMode
 from anabranch.data import Scale, Source
 from anabranch.data.config import LogTarget
@@ -26,7 +25,6 @@ from anabranch.data.program.loader import batch_size_of
 from anabranch.data.scaling import Binary
 from anabranch.errors import UsageError, using_python_option_names
 from anabranch.models import VisibleUnits
-from anabranch.models.parallel.plan import Cut
 from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.measures import Metric
 from anabranch.optim import Decay, RuleName, Schedule
@@ -38,10 +36,10 @@ from anabranch.training.callbacks.base import Callback, Epoch, collect_callbacks
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.parallel import DEFAULT_STRATEGY
 from anabranch.training.config.schema import GROUP_OF, BiasStart, DefaultsMode, Device, DtypeOption, KeepPolicy
-from anabranch.utils.fields import DefaultInt, to_stored_options
+from anabranch.utils.fields import DefaultInt
 from anabranch.utils.formatting import quote_csv_field
 from anabranch.utils.keywords import suggesting_keywords
-from anabranch.utils.option_names import to_stored_name
+from anabranch.utils.option_names import resolve_alias
 from anabranch.utils.torch_modes import default_modes
 
 _DEFAULT_EPOCHS = DefaultInt(20)  # Unlike an explicit 20, this yields to `max_steps` and to a model's own default.
@@ -61,7 +59,7 @@ def fit(
     every: int | None = None,
     compress: str | None = None,
     workers: int = 1,
-    backend: World | None = None,
+    backend: BackendName | None = None,
     allreduce: AllreduceMode = "auto",
     join: str | None = None,
     token: str | None = None,
@@ -149,13 +147,6 @@ def fit(
     progress: bool = True,
     on_epoch: Callable[[Epoch], object] | None = None,
     callbacks: Callback | Sequence[Callback] | None = None,
-    world: World = "auto",
-    deal: str = "shuffled",
-    steps: DefaultsMode = "auto",
-    products: str = "auto",
-    split: int = 1,
-    cut: Cut = "units",
-    min_replicas: int | None = None,
 ) -> Fit:
     """Train `model` on `data` with one or more workers, and evaluate it on a test set.
 
@@ -385,13 +376,6 @@ def fit(
         on_epoch: Function that is called on rank 0 with an `Epoch` after every epoch, while the module holds that
             epoch's weights. If it returns True, training ends on all ranks. For a DBN, only the current layer ends.
         callbacks: Instances of `anabranch.Callback`, which are called on rank 0 after `on_epoch`.
-        world: Deprecated name of `backend`.
-        deal: Deprecated name of `partition`.
-        steps: Deprecated name of `defaults`.
-        products: Deprecated name of `matmul`.
-        split: Deprecated name of `model_parallel`.
-        cut: Deprecated name of `parallelism`, with the values "units", "layers" and "examples".
-        min_replicas: Deprecated name of `min_sites`.
 
     Returns:
         A `Fit` with the trained model, the training history and the test results. All ranks get the same results.
@@ -415,8 +399,7 @@ def fit(
         >>> result.test_error < 0.3
         True
     """
-    options = {name: value for name, value in locals().items() if to_stored_name(name) in GROUP_OF}
-    options = to_stored_options(options, inspect.unwrap(fit).__kwdefaults__)
+    options = {name: resolve_alias(name, value) for name, value in locals().items() if name in GROUP_OF}
     InterruptedFlag.raise_if_pending()
     if steps_per_epoch is None and isinstance(data.dataset if isinstance(data, DataLoader) else data, IterableDataset):
         steps_per_epoch = _count_stream_batches(max_steps, accumulate)

@@ -14,7 +14,6 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from anabranch.api.module import bundle_with_loss, converted_in_place, make_replicas
-from anabranch.api.run_directory import LegacyBehavior, infer_legacy_behavior, warn_broadcast_targets
 from anabranch.api.targets import align_targets
 from anabranch.comm.base import Communicator
 from anabranch.comm.processes import PROCESS_BACKENDS
@@ -23,12 +22,13 @@ from anabranch.data import DataRecord, Dataset, Preparation, Source, as_dataset
 from anabranch.data.division import FindIds
 from anabranch.data.lazy.columns import Columns
 from anabranch.data.lazy.lazy_dataset import ArraySource, LazyArray
-from anabranch.data.legacy.target_rows import describe_other_rows, reload_table
 from anabranch.data.magnitude import MAX_INPUT_RMS
 from anabranch.data.program.loader import batch_size_of
-from anabranch.data.sources import reload_untyped
+from anabranch.data.sources import find_loader
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, flag
+from anabranch.migrations.data import find_stored_reading
+from anabranch.migrations.first_release import match_first_scaling
 from anabranch.models import DBN
 from anabranch.models.state import preserving
 from anabranch.objectives import Loss
@@ -42,7 +42,8 @@ from anabranch.strategies.registry.catalogue import UserStrategy
 from anabranch.training.config.kinds import JOB_TOPICS
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.schema import Config
-from anabranch.training.inputs.data import get_fingerprint, log_dataset, make_config_id_finder, with_validation
+from anabranch.training.initial_weights import is_needed, open_source_run
+from anabranch.training.inputs.data import log_dataset, make_config_id_finder, with_validation
 from anabranch.training.inputs.partitions import (
     check_one_worker_per_process,
     check_partitioned,
@@ -54,7 +55,6 @@ from anabranch.training.inspection.input_types import InputTrace, make_id_finder
 from anabranch.training.inspection.model_checks import check_user_module, limit_trial_batch, reshape_for_module
 from anabranch.training.inspection.own_loss import choose_loss, find_columns, warn_if_partly_evaluating
 from anabranch.training.model_advice import suggesting_language_model
-from anabranch.training.old_widths import match_model_width
 from anabranch.training.plans import strategy_factory
 from anabranch.training.resolve import accepts_any_scale, resolve
 from anabranch.training.run import ResolvedRun, UserObjects
@@ -102,7 +102,6 @@ class FitInputs:
         loss: Loss to use instead of cross-entropy.
         cache: Whether the items of a torch `Dataset` are read once instead of in every epoch.
         steps_per_epoch: Minibatches per worker in an epoch of an `IterableDataset`.
-        legacy: Behavior of an earlier release that a resumed run must keep.
         metrics: Additional test metrics by name.
         partitioned: Whether each rank passes only its own shard of the data.
         weights: Sample weights, unless they were passed as a column name.
@@ -123,7 +122,6 @@ class FitInputs:
     loss: Loss | None = None
     cache: bool = False
     steps_per_epoch: int | None = None
-    legacy: LegacyBehavior = field(default_factory=LegacyBehavior)
     metrics: Mapping[str, Metric] = field(default_factory=dict)
     partitioned: bool = False
     weights: object = None
@@ -212,12 +210,8 @@ class FitInputs:
             if not (any_targets and loss is None and dataset.train.has_targets and not dataset.targets):
                 break
         if loss is user_loss:
-            aligned_dataset = align_targets(dataset, trial_module, loss, numerics)
-            if aligned_dataset is not dataset and self.legacy.class_targets:
-                warn_broadcast_targets()
-            else:
-                dataset = aligned_dataset
-        sharing = None if config.layout.span == 1 else "split" if config.layout.parts is None else "parts"
+            dataset = align_targets(dataset, trial_module, loss, numerics)
+        sharing = None if config.layout.span == 1 else "model_parallel" if config.layout.parts is None else "parts"
         originals = [each for each in (self.original, module if has_copies else None) if each is not None]
         original = None if not originals else originals[0] if len(originals) == 1 else nn.ModuleList(originals)
         classifies = check_user_module(name, trial_module, dataset, numerics, loss, original, sharing)
@@ -230,30 +224,11 @@ class FitInputs:
     def _load_dataset(
         self, config: Config, comm: Communicator | None, columns: Columns | None, *, any_targets: bool = False
     ) -> tuple[Dataset, tuple[int, ...] | None]:
-        dataset, shape = self._convert_data(config, comm, columns, any_targets=any_targets)
-        if (self.data_note or config.model.init_from) and (table := reload_table(self.data, config.run.rules)):
-            older = dataclasses.replace(self, data=table)._convert_data(config, comm, columns, any_targets=any_targets)
-            if not (self.data_note and self.data_note.sketch.difference(get_fingerprint(older[0]))):
-                dataset, shape = older
-                notice(
-                    "This run continues one of an earlier release, so it holds out the same rows as that. "
-                    + describe_other_rows(config.run.rules)
-                )
-
-        def reload(other: Config) -> Dataset:
-            source = dataclasses.replace(self, data=reload_untyped(self.data))
-            return source._convert_data(other, comm, columns, any_targets=any_targets)[0]
-
-        return match_model_width(dataset, config, reload, None if isinstance(self.model, DBN) else self.module), shape
-
-    def _convert_data(
-        self, config: Config, comm: Communicator | None, columns: Columns | None, *, any_targets: bool
-    ) -> tuple[Dataset, tuple[int, ...] | None]:
         batch_size = config.training.batch_size
         # Other runs take the number of classes from their labels, and must do so again when they are resumed.
         takes_classes = config.parallel.join is not None or isinstance(config.data.classes, str)
         dataset, shape = as_dataset(
-            self.data,
+            self._find_stored_data(config),
             regression=self.loss is not None,
             **config.load_arguments | ({} if self.test is None else {"test": self.test}),
             binarise=config.data.binarise,
@@ -270,14 +245,31 @@ class FitInputs:
             columns=columns,
             any_targets=any_targets,
             classes=config.data.listed_classes if takes_classes else None,
-            shared=self.data_note.shared_preparation if self.data_note else self.shared,
+            shared=self.data_note.preparation if self.data_note else self.shared,
         )
+        dataset = match_first_scaling(dataset, self.data_note)
         if not config.model.description.is_built_in:
             if test_batch_size := batch_size_of(self.test):
                 test = dataclasses.replace(dataset.test, max_batch=test_batch_size)
                 dataset = dataclasses.replace(dataset, test=test)
             dataset = limit_trial_batch(dataset, batch_size)
         return dataset, shape
+
+    def _find_stored_data(self, config: Config) -> Source:
+        """Return the data. A result of `load` is read again if the run that this one continues has other test rows."""
+        load = find_loader(self.data)
+        if load is None or not isinstance(self.data, Dataset):
+            return self.data
+        record = self.data_note or (open_source_run(config)[0].read_data_record() if is_needed(config) else None)
+        if record is None or self.data.matches(record) or not (found := find_stored_reading(load, record)):
+            return self.data
+        arguments, stored = found
+        notice(
+            "The stored run has read these data otherwise, and its test rows are kept. The test set that "
+            f"anabranch.load has returned may have rows that it has learned. For the run's own, pass "
+            f"holdout={arguments['holdout']!r} to load."
+        )
+        return stored if self.data_note else load(holdout=arguments["holdout"])
 
     def _needs_scaling(self, batch_size: int | None, x: Array) -> bool:
         if self.data_note and self.data_note.preparation:
@@ -329,7 +321,7 @@ class FitInputs:
         """
         if isinstance(self.model, str):
             return None
-        return self.model if self.legacy.frozen_loss else bundle_with_loss(self.model, self.loss)
+        return bundle_with_loss(self.model, self.loss)
 
     def list_replaced_options(self) -> list[str]:
         """Return the options of a job that the caller's objects replace, so that a site cannot adopt them."""
@@ -353,12 +345,8 @@ class FitInputs:
         return inputs
 
     def for_resuming(self, folder: RunDirectory) -> "FitInputs":
-        """Return a copy of these inputs that is set up to resume the run in `folder`.
-
-        The copy uses that run's stored preprocessing, and the behavior of the release that started it.
-        """
-        begun = self.legacy if isinstance(self.model, str) else infer_legacy_behavior(folder, self.model)
-        return dataclasses.replace(self, legacy=begun, data_note=folder.read_data_record())
+        """Return a copy of these inputs that has the stored preprocessing of the run in `folder`."""
+        return dataclasses.replace(self, data_note=folder.read_data_record())
 
     @contextmanager
     def converted_for_training(self, config: Config) -> Iterator[None]:
@@ -426,4 +414,4 @@ def resolve_fit_run(config: Config, inputs: FitInputs, dataset: Dataset, parts: 
 
 def _count_local_replicas(config: Config) -> int:
     """Return the largest number of ranks that run in one process. Each needs its own copy of the module."""
-    return -(-config.layout.ranks // (config.layout.processes if config.parallel.world in PROCESS_BACKENDS else 1))
+    return -(-config.layout.ranks // (config.layout.processes if config.parallel.backend in PROCESS_BACKENDS else 1))

@@ -116,7 +116,8 @@ def _format_ids(tokens: list[int]) -> str:
 
 def _encode_prompt(trained: TrainedRun, tokenizer: Tokenizer, prompt: str) -> tuple[Tensor, Tensor]:
     """Return the tokens that start every window of the run, and those of `prompt`."""
-    start = torch.tensor(get_text_reading(trained.folder.read_data_record(), tokenizer).start_tokens, dtype=torch.int64)
+    reading = get_text_reading(trained.config, trained.folder.read_data_record(), tokenizer)
+    start = torch.tensor(reading.start_tokens, dtype=torch.int64)
     tokens = tokenizer.encode(os.fsencode(prompt), "The prompt")
     if torch.equal(tokens[: len(start)], start):  # The user has typed the start token.
         tokens = tokens[len(start) :]
@@ -143,7 +144,7 @@ def select_text(trained: TrainedRun, data: str | None, part: SplitName | None) -
     if data is not None and part is None:
         tokenizer = load_tokenizer(config.model.description, config.data.tokenizer)
         training_file = Path(config.data.data)
-        reading = get_text_reading(record, tokenizer)
+        reading = get_text_reading(config, record, tokenizer)
         if not reading.converted and format_suffix(training_file) in JSON_SUFFIXES:
             notice(
                 f"The run was trained on the braces and keys of {training_file.name}, so {data} is also read as it is."

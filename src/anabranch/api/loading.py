@@ -12,10 +12,10 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.data import DataRecord, DataSplits, Preparation, Scale, Scaling, compute_fingerprint, fit, load_unscaled
-from anabranch.data.legacy.arrays import fit_legacy_scaling
 from anabranch.data.ranges import compute_ranges
 from anabranch.data.scaling import affine
 from anabranch.errors import CheckpointError, UsageError, flag
+from anabranch.migrations.first_release import fit_first_scaling
 from anabranch.models import DBN
 from anabranch.models.state import load_state_tensors
 from anabranch.training.build import build_unchecked_model, building_on_meta
@@ -249,16 +249,11 @@ def load_preprocessing(config: Config, data_note: DataRecord | None, run_data: D
         return data_note.preparation
     scaling = fit(config.data.scale, run_data.train, run_data.kind)
     if data_note is not None:
-        legacy = fit_legacy_scaling(run_data.train)
-        scaling = (
-            legacy
-            if _describe_data_change(run_data, scaling, data_note)
-            and not _describe_data_change(run_data, legacy, data_note)
-            else scaling
-        )
+        candidates = scaling, fit_first_scaling(run_data.train)
+        scaling = next((each for each in candidates if not _describe_data_change(run_data, each, data_note)), scaling)
         _check_data_unchanged(run_data, scaling, data_note)
     if scaling.span is None:
-        scaling = Scaling(scaling.scale, scaling.shift, compute_ranges(run_data.train).span, scaling.says)
+        scaling = Scaling(scaling.scale, scaling.shift, compute_ranges(run_data.train).span, scaling.description)
     return Preparation(scaling, run_data.class_names, columns=run_data.columns, label_column=run_data.label_column)
 
 
@@ -298,7 +293,7 @@ def _describe_data_change(run_data: DataSplits, scaling: Scaling, data_note: Dat
     if scaling.scale.ndim and len(scaling.scale) != run_data.train.width:
         return f"{run_data.train.width:,} features instead of {len(scaling.scale):,}"
     train = scaling.apply(run_data.train)
-    labeled = replace(data_note.sketch, unlabeled=())  # Rows without a label are not read again.
+    labeled = replace(data_note.fingerprint, unlabeled=())  # Rows without a label are not read again.
     differences = [
         labeled.difference(compute_fingerprint(train, scaling.apply(part), run_data.classes)) for part in held_out
     ]
@@ -325,7 +320,7 @@ def choose_scaling(new_data: DataSplits, run_scaling: Scaling, method: Scale) ->
                 f"{flag('scale')}."
             )
         fitted = fit("auto", new_data.train, new_data.kind)
-        notice(f"{new_data.name}: {fitted.says}, because the model was trained on values in [0, 1].")
+        notice(f"{new_data.name}: {fitted.description}, because the model was trained on values in [0, 1].")
         return fitted
     if (
         run_scaling.span[1] > _UNIT_RANGE_LIMIT

@@ -12,7 +12,7 @@ Every worker runs the same function::
     train(anabranch.mpi())  # under mpirun
 """
 
-from functools import cache, partial
+from functools import cache
 
 import torch
 from torch import nn
@@ -23,7 +23,6 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Source, as_dataset
 from anabranch.data.program.loader import batch_size_of
-from anabranch.data.sources import reload_untyped
 from anabranch.errors import UsageError
 from anabranch.models import RBM
 from anabranch.objectives import Loss, Objective, Precision, back_propagation
@@ -31,10 +30,8 @@ from anabranch.objectives.layerwise import build_contrastive_divergence
 from anabranch.objectives.numerics import Numerics
 from anabranch.strategies import FixedEpochs, Monitor, Shard, Stopping, Task
 from anabranch.training.config.defaults import default_batch_size
-from anabranch.training.config.schema import Config
 from anabranch.training.inspection.input_types import make_id_finder
 from anabranch.training.inspection.model_checks import check_user_module
-from anabranch.training.old_widths import match_model_width
 from anabranch.training.plans import TRAINING
 from anabranch.training.supervise import supervised_seed
 from anabranch.utils.launch_info import count_joinable_ranks, reject_torchrun
@@ -96,16 +93,13 @@ def task(
         )
     is_custom = not isinstance(model, RBM)
     find_ids = make_id_finder(lambda: model, batch_size) if is_custom else None
-    convert = partial(
-        as_dataset,
+    dataset, _ = as_dataset(
+        data,
         regression=loss is not None,
         seed=seed,
         own_module=is_custom,
         reload_each_epoch=True,
         find_ids=find_ids,
-    )
-    dataset = match_model_width(
-        convert(data)[0], Config(), lambda other: convert(reload_untyped(data), rules=other.run.rules)[0], model
     )
     is_rbm, numerics = isinstance(model, RBM), Numerics(precision)
     objective: Objective

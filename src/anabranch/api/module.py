@@ -20,7 +20,6 @@ from anabranch.models.state import StructureSnapshot, is_dense
 from anabranch.objectives import Loss
 from anabranch.objectives.numerics import Numerics
 from anabranch.objectives.sharing import WithLoss, get_module_name
-from anabranch.objectives.sharing import broadcast_module as broadcast_module  # deprecated import path
 from anabranch.utils.copy_on_write import can_share, get_address, is_copy_on_write, is_identical, lazy_clone
 from anabranch.utils.torch_compat import (
     call_after_backward_pass,

@@ -22,9 +22,9 @@ def build_fit_config(inputs: FitInputs, options: dict[str, Any]) -> Config:
     """Build and validate the `Config` for the arguments of `fit`. Options that are None keep their defaults."""
     explicit = {name: value for name, value in (options | inputs.to_options()).items() if value is not None}
     custom = dict(explicit.pop("custom_options", ()))
-    if not isinstance(partition := explicit.get("deal", ""), str):
+    if not isinstance(partition := explicit.get("partition", ""), str):
         raise UsageError(
-            f"{flag('deal')} must be 'shuffled', 'sorted', 'sorted:K' or 'dirichlet:ALPHA', got a "
+            f"{flag('partition')} must be 'shuffled', 'sorted', 'sorted:K' or 'dirichlet:ALPHA', got a "
             f"{type(partition).__name__}. To divide the data yourself, pass each process its own, with "
             f"{flag('partitioned', True)}."
         )

@@ -24,7 +24,6 @@ from anabranch.data import Examples, Preparation
 from anabranch.data.dataset import warn_if_reshaped
 from anabranch.data.examples import check_finite
 from anabranch.data.formats.content import Content, Schema
-from anabranch.data.legacy.target_rows import note_model
 from anabranch.data.tables.encoding import Column, encode_examples, index_categories
 from anabranch.data.tensors import Array, example_shape_of, feature_tensor
 from anabranch.errors import UsageError, flag, unknown_name, using_python_option_names
@@ -36,7 +35,6 @@ from anabranch.objectives.model_loss import logits_of
 from anabranch.training.config.schema import Config
 from anabranch.training.inspection.model_checks import find_input_shape
 from anabranch.training.plans import evaluation_batch_size
-from anabranch.utils.deprecation import with_deprecated_names
 from anabranch.utils.notices import notice, skip_repeated_notices
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
@@ -45,7 +43,6 @@ _SCALE_MISMATCH_FACTOR = (
 )
 
 
-@with_deprecated_names()
 @dataclass(frozen=True, eq=False, repr=False)
 class Predictor:
     """A trained model together with its fitted preprocessing, for making predictions on unscaled data.
@@ -90,7 +87,6 @@ class Predictor:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "config", self.config.to_plain())
-        note_model(self.preparation, self.config.run.rules)
 
     @classmethod
     @with_default_modes
@@ -124,13 +120,15 @@ class Predictor:
             ) from error
         classifies = trained.network is not None and not preparation.targets
         return cls(
-            model, preparation, trained.config, data_note.sketch.features if data_note else trained.inputs, classifies
+            model,
+            preparation,
+            trained.config,
+            data_note.fingerprint.features if data_note else trained.inputs,
+            classifies,
         )
 
-    of = from_trained  # deprecated
-
     def __repr__(self) -> str:
-        return f"Predictor: {self.config.model.model}; {self.preparation.says}"
+        return f"Predictor: {self.config.model.model}; {self.preparation.description}"
 
     @property
     def classes(self) -> Array:
@@ -143,10 +141,10 @@ class Predictor:
         Numbers and booleans are returned as such, and the labels of a data frame in their dtype.
         """
         target = self.preparation.table and self.preparation.table.target
-        names, exact = self.class_names(outputs), self.config.run.behavior.typed_columns
+        names = self.class_names(outputs)
         if target and target.spellings:  # "1.0" and "+1" must still compare equal to the numbers that pandas reads
             names = [str(int(Decimal(name.replace(",", ".")))) for name in names]
-        return _restore_labels(names, target.dtype if target else "", exact=exact)
+        return _restore_labels(names, target.dtype if target else "")
 
     def class_names(self, outputs: int) -> list[str]:
         """Return a class name for each of the model's `outputs`. An output without a class is named by its index."""
@@ -259,8 +257,6 @@ class Predictor:
                 outputs = torch.column_stack([outputs, torch.cat(errors)])
             yield content, outputs.numpy()
 
-    parts = predict_chunks  # deprecated
-
     def read_chunks(self, rows: Any, *, allow_missing: bool = False, keep: Sequence[str] = ()) -> Iterator[Content]:
         """Read `rows` and yield them in chunks, without preprocessing.
 
@@ -289,10 +285,6 @@ class Predictor:
                     notice(message)
             yield content
 
-    def contents(self, rows: Any, *, gaps: bool = False) -> Iterator[Content]:  # deprecated
-        """Read `rows` in chunks. This is the deprecated name of `read_chunks`."""
-        return self.read_chunks(rows, allow_missing=gaps)
-
     def _compute_outputs(self, rows: Any) -> Array:
         with using_python_option_names(), default_modes(self._weight.device.type):
             return np.concatenate([outputs for _, outputs in self.predict_chunks(rows)])
@@ -320,10 +312,6 @@ class Predictor:
         return replace(
             examples, shape=find_input_shape(self.model, examples, example_shape_of(content.x), self._weight.dtype)
         )
-
-    def examples(self, content: Content, *, drawn: bool = False) -> Examples:  # deprecated
-        """Encode and scale a chunk of rows. This is the deprecated name of `preprocess`."""
-        return self.preprocess(content, sample_binary=drawn)
 
     def _to_examples(self, content: Content) -> Examples:
         x = content.x[:, None] if self.shape == () and content.x.ndim == 1 else content.x
@@ -403,13 +391,12 @@ def compute_probabilities(logits: Tensor, outputs: Outputs) -> Tensor:
     return logits.double().softmax(1) if outputs == "softmax" else logits.double().sigmoid()
 
 
-def _restore_labels(names: list[str], declared: str, *, exact: bool) -> Array:
+def _restore_labels(names: list[str], declared: str) -> Array:
     """Convert class names back to the labels of the training data: booleans, numbers or strings.
 
     Args:
         names: Class names.
         declared: pandas dtype of the labels, or "" if their source had none, as in a text file.
-        exact: Whether names such as "007", which are not written like a plain integer, stay strings.
     """
     texts, declared = np.array(names, np.str_), declared.lower()
     if number := re.match(r"(u?int|float)\d+|double", declared):  # also nullable and pyarrow dtypes
@@ -419,7 +406,7 @@ def _restore_labels(names: list[str], declared: str, *, exact: bool) -> Array:
         return texts
     if set(names) <= {"False", "True"}:
         return np.asarray(texts == "True")
-    if all(name.removeprefix("-").isdecimal() and (not exact or str(int(name)) == name) for name in names):
+    if all(name.removeprefix("-").isdecimal() and str(int(name)) == name for name in names):  # "007" stays text.
         with suppress(OverflowError):
             return texts.astype(np.int64)
     return texts

@@ -167,8 +167,6 @@ class Fit:
         description: str | None = self.summary.get("read")
         return description
 
-    read = data_description  # deprecated
-
     @property
     def seconds(self) -> float:
         """Wall-clock training time in seconds."""

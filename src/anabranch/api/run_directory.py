@@ -1,14 +1,9 @@
 """The run directory of `fit`: creating or reopening it, and restoring the settings of a resumed run."""
 
 from collections.abc import Collection
-from dataclasses import dataclass
 from pathlib import Path
 
-from safetensors import SafetensorError, safe_open
-from torch import nn
-
 from anabranch.errors import UsageError, flag
-from anabranch.models.state import state_tensors
 from anabranch.simulation.cluster import Cluster, to_toml
 from anabranch.simulation.cluster.toml import matches_saved_cluster
 from anabranch.training.config.kinds import PUBLISHED_OPTIONS
@@ -16,6 +11,7 @@ from anabranch.training.config.resolution import SHORT_RUN_STRATEGY
 from anabranch.training.config.schema import (
     GROUP_OF,
     OPTION_DECLARATIONS,
+    STORED_FACTS,
     Config,
 )
 from anabranch.training.device import warn_if_device_changed
@@ -30,7 +26,6 @@ from anabranch.training.resume import (
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.fields import DefaultInt
 from anabranch.utils.files import write_text
-from anabranch.utils.notices import notice
 
 _PLACEMENT = "# tasks_per_node = "  # A comment, so that the stored file remains a valid cluster file.
 
@@ -51,13 +46,14 @@ def inherit_stored_settings(config: Config, given: Collection[str] = PUBLISHED_O
     if stored.parallel.strategy != SHORT_RUN_STRATEGY:  # The default never stands for another one.
         excluded.add("strategy")
     names = [name for name in OPTION_DECLARATIONS if GROUP_OF[name] != "data" and name not in excluded]
+    names += STORED_FACTS
     omitted = [name for name in ("accumulate", "seed") if isinstance(config[name], DefaultInt)]
     config = config.with_options(**{name: stored[name] for name in omitted})
     config = adopt_changes(directory, inherit_settings(config, stored, names), stored)
     is_limited = stored.training.epoch_limit is not None and list_changeable(directory, stored, config)
     if is_limited and isinstance(config.training.epochs, DefaultInt):  # Omitting it is no wish for another length.
         config = config.with_options(epochs=int(stored.training.epochs))
-    return config.with_options(steps="plain", strategy=str(config.parallel.strategy))
+    return config.with_options(defaults="plain", strategy=str(config.parallel.strategy))
 
 
 def open_fit_directory(
@@ -116,43 +112,3 @@ def _check_cluster(folder: RunDirectory, cluster: Cluster | None, *, augmented: 
             f"The run in {folder.path} was started {origin}. Resume it with the same cluster argument, or choose "
             f"another {flag('out')}."
         )
-
-
-@dataclass(frozen=True)
-class LegacyBehavior:
-    """Compatibility flags for resuming a run that an older Anabranch release started.
-
-    Attributes:
-        frozen_loss: Whether the parameters of the loss are left untrained.
-        class_targets: Whether integer targets [n] are class indices, regardless of the shape of the network's output.
-    """
-
-    frozen_loss: bool = False
-    class_targets: bool = False
-
-
-def infer_legacy_behavior(folder: RunDirectory, module: nn.Module) -> LegacyBehavior:
-    """Detect which behaviors of an older release must be kept to resume the run in `folder`."""
-    note = folder.read_data_record()
-    return LegacyBehavior(
-        _read_tensor_names(folder) == set(state_tensors(module)), note is not None and note.sketch.classes > 0
-    )
-
-
-def _read_tensor_names(folder: RunDirectory) -> set[str]:
-    """Return the names of the tensors in the most recently stored model."""
-    if (path := folder.find_newest_model()) is None:
-        return set()
-    try:
-        with safe_open(path, "pt") as file:
-            return set(file.keys())
-    except (OSError, SafetensorError):
-        return set()  # the corrupt file is reported when the model is loaded
-
-
-def warn_broadcast_targets() -> None:
-    """Warn that the resumed run keeps a bug of release 0.1.0: the loss broadcasts targets against outputs."""
-    notice(
-        "This run was started with release 0.1.0, which broadcasts the targets against the outputs, so the network "
-        "learns only the mean target. Start a new run to compare each output with its own target."
-    )

@@ -15,10 +15,10 @@ from anabranch.api.loading import TrainedRun, choose_scaling, get_output_class_n
 from anabranch.api.predictions import PROBABILITY_FORMAT, tabulate_batches
 from anabranch.data import DataRecord, DataSplits, Examples, Preparation, Scale, Scaling, fit, load_unscaled
 from anabranch.data.formats.catalogue import format_suffix
-from anabranch.data.legacy.rules import UNTYPED_RULES
 from anabranch.data.scaling import check_unscaled
 from anabranch.data.tables.encoding import Encoding, is_typed, keep_indicators, without_scaling
 from anabranch.errors import DataError, UsageError, flag
+from anabranch.migrations.first_release import was_left_unscaled
 from anabranch.objectives.base import weight_dtype
 from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE, count_batches, evaluation_batches
 from anabranch.objectives.evaluation.partition import summarize_likelihood
@@ -121,7 +121,7 @@ def load_other_split(
         load_unscaled,
         data,
         seed=config.training.seed,
-        rules=config.run.rules if preparation and preparation.table else UNTYPED_RULES,
+        holdout=config.data.holdout,
         test_fraction=test_fraction or None,
         header=config.data.header if format_suffix(Path(data)) == format_suffix(Path(config.data.data)) else None,
         names=preparation.class_names if preparation and preparation.class_names else None,
@@ -150,7 +150,7 @@ def load_other_split(
     elif preparation is not None:
         _check_width(division, preparation.scaling, config)
         scaling = choose_scaling(division, preparation.scaling, config.data.scale)
-    elif config.run.behavior.scaling_by_dtype and _is_unscaled_in_legacy_run(config.data.scale, division):
+    elif was_left_unscaled(data_note, config.data.scale, division.train.features.dtype):
         scaling = fit(config.data.scale, division.train)
     else:
         raise UsageError(
@@ -181,15 +181,6 @@ def _read_with_labels(read: Callable[..., DataSplits], labels: str | None) -> Da
         with suppress(UsageError):
             return read(labels=labels)
     return read()
-
-
-def _is_unscaled_in_legacy_run(method: Scale, division: DataSplits) -> bool:
-    """Return whether release 0.1.0 would have left this dataset unscaled under the scaling `method`.
-
-    That release decided this regardless of the run's training data.
-    """
-    dtype = division.train.features.dtype
-    return method == "none" or (method == "auto" and (dtype.is_floating_point or dtype == torch.bool))
 
 
 def _check_width(new_data: DataSplits, run_scaling: Scaling, config: Config) -> None:

@@ -25,7 +25,7 @@ from anabranch.comm.multiplexed import get_process_ranks
 from anabranch.comm.native import using_allreduce
 from anabranch.comm.processes import PROCESS_BACKENDS, open_session
 from anabranch.comm.tensors import all_gather_object, broadcast_text
-from anabranch.data import Dataset, Preparation, Scaling
+from anabranch.data import Preparation, Scaling
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN
@@ -48,7 +48,6 @@ from anabranch.training.checkpoint.manager import load_virtual_times
 from anabranch.training.config.kinds import find_given_options
 from anabranch.training.config.schema import Config
 from anabranch.training.device import resolve_device, using_device
-from anabranch.training.inputs.data import check_table_encoding
 from anabranch.training.inputs.vocabulary import fit_vocabulary
 from anabranch.training.inspection.model_checks import check_not_sharded
 from anabranch.training.joining.joiner import Joiner
@@ -102,7 +101,7 @@ def _start(
     config, step = _find_resumed_step(config, resume)
     if config.run.keep_every and config.run.out is None:
         raise UsageError("keep_every needs a directory for the checkpoints. Pass out too.")
-    backend = config.parallel.world
+    backend = config.parallel.backend
     check_ranks_launched(backend, config.layout.ranks)
     device, module = config.training.device, None if isinstance(inputs.model, str) else inputs.model
     if module is not None:
@@ -125,7 +124,7 @@ def _start(
             inputs = inputs.for_resuming(RunDirectory(Path(config.run.out)))
             config = inherit_stored_settings(config, [*inputs.named, *inputs.list_replaced_options()])
         config = resolve_backend(config)
-        backend = config.parallel.world
+        backend = config.parallel.backend
         if cluster is not None and backend in PROCESS_BACKENDS:
             raise UsageError(
                 f"The cluster argument requires simulated workers, but the backend is '{backend}'. Remove that "
@@ -160,7 +159,7 @@ def _find_resumed_step(config: Config, resume: object) -> tuple[Config, int | No
     """Return `config` with the run directory in `resume`, and the step if that has the form "RUN:STEP"."""
     if not isinstance(resume, str | Path):
         return config, None
-    check_local_path(resume, flag("resume", verbatim=True))
+    check_local_path(resume, flag("resume"))
     path, step = split_run_step(resume)
     if step is None and not RunDirectory(path).is_run():  # Any other text counts as True or False.
         return config, None
@@ -186,7 +185,7 @@ def _simulates_despite_group(config: Config, cluster: Cluster | None) -> bool:
     This is the case if `workers` does not match the size of the group or `cluster` is set. A notice tells the user.
     """
     if (
-        config.parallel.world != "auto"
+        config.parallel.backend != "auto"
         or not (size := count_process_group_ranks())
         or count_torchrun_ranks()
         or count_mpi_ranks()
@@ -242,8 +241,6 @@ def _set_up_and_train(
         def resolve(final_config: Config, shared: Preparation | None) -> ResolvedRun:
             final_config = fit_vocabulary(final_config, inputs.data, inputs.test)
             dataset, user_objects = partitioned_data or load_fit_data(final_config, inputs.with_shared(shared))
-            if resume and config.run.out is not None and isinstance(inputs.data, Dataset):
-                check_table_encoding(dataset, RunDirectory(Path(config.run.out)))
             return resolve_fit_run(final_config, inputs, dataset, user_objects, cores)
 
         directory = RunDirectory(Path(config.run.out or ""))

@@ -12,8 +12,7 @@ from anabranch.api.options import build_fit_config, describe_strategy
 from anabranch.errors import EntryPoint, UsageError, flag
 from anabranch.optim import Rule
 from anabranch.strategies.registry.catalogue import CATALOGUE, UserStrategy, check_is_strategy
-from anabranch.strategies.registry.declaration import FIELD_PREFIX, has_default_rule, rule_of
-from anabranch.strategies.registry.field_names import select_yielding_flags
+from anabranch.strategies.registry.declaration import has_default_rule, rule_of
 from anabranch.strategies.registry.parser import (
     ParsedStrategy,
     StrategyLike,
@@ -27,8 +26,6 @@ from anabranch.training.config.parallel import DEFAULT_STRATEGY
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.command_options import ArgumentError
-from anabranch.utils.notices import notice
-from anabranch.utils.option_names import to_standard_name, to_stored_name
 
 _SCHEDULE = ("schedule", "warm_up", "warm_up_steps", "epochs", "steps")
 _RULE_FIELDS = {
@@ -50,7 +47,7 @@ class StrategyWithOptions:
 
     Attributes:
         strategy: The strategy class or object.
-        options: The options, by their stored names.
+        options: The options, by name.
     """
 
     strategy: UserStrategy
@@ -59,16 +56,16 @@ class StrategyWithOptions:
 
 @cache
 def get_fit_options() -> frozenset[str]:
-    """Return the stored names of the options for which `fit` has a parameter."""
+    """Return the names of the options for which `fit` has a parameter."""
     parameters = inspect.signature(resolve_name("anabranch.api.fit:fit")).parameters  # That module imports this one.
-    return frozenset(map(to_stored_name, parameters)).intersection(GROUP_OF)
+    return frozenset(parameters).intersection(GROUP_OF)
 
 
 @cache
 def _list_options_after_strategy() -> frozenset[str]:
     """Return the options that are neither parameters of `fit` nor of a strategy's class."""
     names = GROUP_OF.keys() - get_fit_options() - {*list_strategy_options(), "data", "test_data", "model", "strategy"}
-    return frozenset(map(to_standard_name, names))
+    return frozenset(names)
 
 
 FIT = EntryPoint({"test_data": "test"}, _list_options_after_strategy)
@@ -86,7 +83,6 @@ def configure_fit(
         values = to_run_options(parsed) | _parse_training_options(parsed)
         for name in (name for name in values if options.get(name) is not None):
             raise UsageError(f"{flag(name)} is set both as an argument and in '{parsed.label}'. Remove one of them.")
-    _report_unset_fields(parsed, values, options)
     custom = {name: values.pop(name) for name in list(values) if name not in GROUP_OF}
     options = {**options, **values, "custom_options": custom}
     named = {"model", "strategy", *values, *(name for name, x in options.items() if _is_set(x))}
@@ -96,23 +92,6 @@ def configure_fit(
     name = DEFAULT_STRATEGY if strategy is DEFAULT_STRATEGY else parsed.name
     described = describe_strategy(name if inputs.strategy is None else inputs.strategy)
     return build_fit_config(inputs, {**options, **described}), inputs
-
-
-def _report_unset_fields(strategy: ParsedStrategy, values: Mapping[str, Any], options: Mapping[str, Any]) -> None:
-    """Point out the `options` of `fit` that have the name of a field, unless the strategy's `values` set that."""
-    for name, field in select_yielding_flags(strategy.capabilities.custom_fields).items():
-        value = options.get(to_stored_name(name))
-        if (
-            name not in TRAINING_FLAGS
-            or FIELD_PREFIX + name in values
-            or not (_is_set(value) and field.can_hold(value))
-        ):
-            continue
-        if value != Config()[to_stored_name(name)]:
-            notice(
-                f"{name} is an argument of fit, and does not set the field '{field.option.name}' of {strategy.name}. "
-                f"For that, pass a pair such as strategy=(..., {{{name!r}: {value!r}}})."
-            )
 
 
 def _is_set(value: object) -> bool:
@@ -130,10 +109,10 @@ def advise_on_keyword(name: str, arguments: Mapping[str, Any]) -> str | None:
         if hasattr(kind, name) or name in getattr(kind, "__dataclass_fields__", ()):
             return f"Pass it to the strategy's constructor, as in strategy={kind.__name__}({name}={value!r})."
         return None
-    stored, (strategy_name, *_) = to_stored_name(name), strategy.split() or [""]
+    strategy_name, *_ = strategy.split() or [""]
     try:
-        is_option = stored in (*list_strategy_options(), *find_custom_flags(strategy_name))
-        is_option = is_option or to_standard_name(stored) in _list_options_after_strategy()
+        is_option = name in (*list_strategy_options(), *find_custom_flags(strategy_name))
+        is_option = is_option or name in _list_options_after_strategy()
     except UsageError:  # The strategy is unknown, which the next call reports.
         return None
     if not is_option:
@@ -155,14 +134,14 @@ def _parse_training_options(strategy: ParsedStrategy) -> dict[str, Any]:
     values = dict(parsed.parallel.custom_options or ())
     for word in (word.partition("=")[0] for word in strategy.others if word.startswith("--")):
         spelled = word[2:].replace("-", "_")
-        if (option := to_stored_name(spelled.removeprefix("no_"))) in values or spelled in values:
+        if (option := spelled.removeprefix("no_")) in values or spelled in values:
             continue
         if option not in GROUP_OF or option in ("strategy", "data", "test_data", "model"):
             raise UsageError(f"The strategy '{text}' has {word}, which is not an option of a strategy. Remove it.")
         if option not in list_strategy_options() and option in get_fit_options():
             raise UsageError(
                 f"The strategy '{text}' has {word}, which is not an option of a strategy. Remove it, or pass "
-                f"{to_standard_name(option)} as an argument of fit."
+                f"{option} as an argument of fit."
             )
         values[option] = parsed[option]
     return values

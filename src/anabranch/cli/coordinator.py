@@ -116,7 +116,7 @@ def _host_store(listener: socket.socket) -> Iterator[Callable[[], Status]]:
     from torch.distributed import TCPStore
 
     from anabranch.sites.log.job import Job
-    from anabranch.sites.transport.direct.store_client import OLDER_SITES, Coordinator, StoreClient
+    from anabranch.sites.transport.direct.store_client import Coordinator, StoreClient
 
     host, port = listener.getsockname()[:2]
     address = ip_address(host)
@@ -136,14 +136,9 @@ def _host_store(listener: socket.socket) -> Iterator[Callable[[], Status]]:
     coordinator = Coordinator(local, port, store)
     coordinator.reserve()
     monitor = JobMonitor()
-    has_warned = False
     with closing(StoreClient(Coordinator(local, port))) as client:
 
         def read_status() -> Status:
-            nonlocal has_warned
-            if client.has_older_sites and not has_warned:
-                has_warned = True
-                notice(f"{OLDER_SITES} Their job is not shown here.")
             job = client.job or Job()
             status = monitor.observe(job, client.heartbeats, definition=client.get_definition(job.definition))
             coordinator.publish_status(status)

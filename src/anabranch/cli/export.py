@@ -39,7 +39,7 @@ needs an extra: {ONNX_INSTALL_COMMAND}.
 """
 
 Format = Literal["safetensors", "onnx"]
-# Descriptions of the input scaling for runs of release 0.1.0, which did not store it.
+# Descriptions of the input scaling for runs that have not stored it.
 SCALES: dict[Scale, str] = {
     "auto": "bytes and integers scaled to [0, 1], floats unchanged",
     "none": "not scaled",
@@ -172,7 +172,7 @@ def _describe_scaled_inputs(trained: TrainedRun, file_format: Format) -> list[st
     elif is_typed(preparation.encoding):
         values = "the table's columns, encoded and scaled as listed in data.json"
     else:
-        values = f"{preparation.scaling.says}; see scale and shift in data.json"
+        values = f"{preparation.scaling.description}; see scale and shift in data.json"
         if preparation.encoding:
             values += "; encode categorical and missing values first, as listed there"
     lines = [f"x: {values}" + ("; --inputs raw builds the scaling into the model" if file_format == "onnx" else "")]

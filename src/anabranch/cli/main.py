@@ -33,7 +33,6 @@ from anabranch.utils.launch_info import (
 )
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import Notice
-from anabranch.utils.option_names import standardize_arguments
 from anabranch.utils.output import escape_unencodable_output, get_timestamp, print_line, silence_stdout, wrap_for_stream
 from anabranch.utils.packages import check_version
 
@@ -82,7 +81,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     detach_from_slurm_step()
     if os.environ.get("MPLBACKEND", "").startswith("module://"):  # A notebook's backend may not be installed here.
         del os.environ["MPLBACKEND"]
-    with ignoring_launcher(_last_value_of("--backend", standardize_arguments(arguments)) in SINGLE_PROCESS_BACKENDS):
+    with ignoring_launcher(_last_value_of("--backend", arguments) in SINGLE_PROCESS_BACKENDS):
         return _run_and_handle_errors(arguments)
 
 

@@ -3,7 +3,6 @@
 import dataclasses
 import inspect
 import re
-import warnings
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -18,7 +17,6 @@ from anabranch.api.report.html import write_html
 from anabranch.api.report.output import REPORT_FILE, try_writing_report
 from anabranch.errors import UsageError
 from anabranch.experiments.output import write_html_report
-from anabranch.planning.figures import SPLIT_NOTICE
 from anabranch.planning.report import build_plan_page, is_plan_report
 from anabranch.planning.result import PLAN_FILE, Plan, check_plan_replaceable
 from anabranch.planning.scripts import name_folders
@@ -28,8 +26,7 @@ from anabranch.planning.verdict import find_best
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import COLUMNS, capitalize_first, escape_unprintable, wrap_lines
-from anabranch.utils.global_state import exclusive
-from anabranch.utils.notices import Notice, reporting_replaced
+from anabranch.utils.notices import reporting_replaced
 from anabranch.utils.output import print_line, print_lines
 from anabranch.utils.status import printing_status
 
@@ -159,9 +156,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _make_plan(parameters: dict[str, Any]) -> Plan:
-    with exclusive(warnings.catch_warnings()):
-        warnings.filterwarnings("ignore", SPLIT_NOTICE, Notice)  # The verdict says so, and must come first.
-        plan: Plan = inspect.unwrap(anabranch.plan)(**parameters)  # Its wrapper spells options as in Python.
+    plan: Plan = inspect.unwrap(anabranch.plan)(**parameters)  # Its wrapper spells options as in Python.
     return plan
 
 

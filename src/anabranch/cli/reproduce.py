@@ -22,7 +22,7 @@ from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.files import make_folder
 from anabranch.utils.formatting import shell_quote, wrap_lines
 from anabranch.utils.launch_info import count_mpi_ranks
-from anabranch.utils.option_names import standardize_arguments
+from anabranch.utils.option_names import resolve_aliases
 from anabranch.utils.output import get_terminal_width, print_line, print_lines, print_wrapped
 
 DESCRIPTION = """\
@@ -45,11 +45,11 @@ class Arguments:
     ] = None
     """Number of networks (degrazia2012) or data splits (alowaisheq2015) behind each result.
     Rerunning with a larger number and the same --out adds only the missing runs."""
-    world: Annotated[BackendChoice, tyro.conf.arg(name="backend")] = "auto"
+    backend: BackendChoice = "auto"
     """Whether to measure real MPI runs. Runs with more workers than cores are always simulated.
     mpi: also time one and two workers on this machine's MPI, and fail if MPI is unavailable.
     simulated: start nothing on MPI, and omit those rows from the tables.
-    auto: mpi if MPI is available and there are at least two cores, otherwise simulated. Alias: --world."""
+    auto: mpi if MPI is available and there are at least two cores, otherwise simulated."""
     dtype: Annotated[DtypeOption | None, tyro.conf.arg(help_behavior_hint="(default: float32)")] = None
     """Training precision for degrazia2012. The other papers use a fixed precision.
     bf16-mixed: bfloat16 matmuls with float32 weights.
@@ -68,7 +68,7 @@ def main(arguments: Sequence[str]) -> int:
         raise UsageError("`anabranch reproduce` starts its own MPI ranks. Run it without mpirun or srun.")
     options = parse(arguments)
     paper = _get_checked_paper(options)
-    unmeasured = get_mpi_skip_reason(options.world)
+    unmeasured = get_mpi_skip_reason(options.backend)
     folder = Path(options.out or f"reproductions/{options.paper}{'-quick' if options.quick else ''}")
     RunDirectory(folder).check_no_run()
     make_folder(folder)
@@ -96,7 +96,7 @@ def main(arguments: Sequence[str]) -> int:
 
 def parse(arguments: Sequence[str]) -> Arguments:
     """Parse the options of `anabranch reproduce`."""
-    return parse_options(Arguments, standardize_arguments(arguments), "anabranch reproduce", DESCRIPTION)
+    return parse_options(Arguments, resolve_aliases(arguments), "anabranch reproduce", DESCRIPTION)
 
 
 _SYSTEMS = {
@@ -120,7 +120,7 @@ def _get_checked_paper(options: Arguments) -> Paper:
         raise UsageError(f"--jobs must be 1 or more, not {options.jobs}.")
     paper = PAPERS[options.paper]
     _check_repeats(options, paper)
-    if options.world == "mpi" and paper.cells(Scope()) == paper.cells(Scope(measured=False)):
+    if options.backend == "mpi" and paper.cells(Scope()) == paper.cells(Scope(measured=False)):
         raise UsageError(f"The reproduction of {options.paper} has no MPI measurements. Remove --backend mpi.")
     if options.dtype is not None and paper.fixed_dtype is not None:
         raise UsageError(f"The reproduction of {options.paper} always trains in {paper.fixed_dtype}. Remove --dtype.")
@@ -168,7 +168,7 @@ def _print_header(paper: Paper, scope: Scope, unmeasured: str) -> None:
 def _format_resume_hint(options: Arguments, folder: Path) -> str:
     words = ["anabranch", "reproduce", options.paper, *(["--quick"] if options.quick else [])]
     words += ["--repeats", str(options.repeats)] if options.repeats else []
-    words += ["--backend", options.world] if options.world != "auto" else []
+    words += ["--backend", options.backend] if options.backend != "auto" else []
     words += ["--dtype", options.dtype] if options.dtype else []
     return f"Stopped. Finished runs are kept. Resume with  {' '.join(map(shell_quote, [*words, '--out', str(folder)]))}"
 

@@ -25,9 +25,9 @@ from anabranch.training.measure import UNRELIABLE_MARK
 from anabranch.utils.command_line import NOT_NEGATABLE, parse_options
 from anabranch.utils.formatting import (
     escape_unprintable,
+    format_bytes,
     format_count,
     format_duration,
-    format_three_digits,
     wrap_lines,
 )
 from anabranch.utils.output import get_terminal_width, print_line, print_lines
@@ -76,7 +76,7 @@ def _print_runs(entries: Sequence[Entry], folder: Path) -> None:
         when = time.strftime("%Y-%m-%d %H:%M", time.localtime(get_start_time(entry.path)))
         duration = "-" if entry.seconds is None else format_duration(entry.seconds)
         name = str(entry.path.relative_to(folder))
-        rows.append((name, entry.result or "-", duration, _format_size(size), entry.state))
+        rows.append((name, entry.result or "-", duration, format_bytes(size), entry.state))
         rows += wrap_lines(", ".join((when, *entry.description)), get_terminal_width(), "  ", "  ")
     print_lines(format_table(("directory", "result", "time", "size", "state"), rows, left=(0, 4)))
     if any(entry.result.startswith(LIKELIHOOD_PREFIX) for entry in entries):
@@ -84,18 +84,11 @@ def _print_runs(entries: Sequence[Entry], folder: Path) -> None:
             f"{LIKELIHOOD_PREFIX}: log-likelihood in nats, higher is better; ≥ lower bound; {UNRELIABLE_MARK} "
             "unreliable"
         )
-    print(f"{format_count(len(entries), 'run')}, {_format_size(sum(sizes))}")
+    print(f"{format_count(len(entries), 'run')}, {format_bytes(sum(sizes))}")
 
 
 def _total_bytes(files: Iterable[Path]) -> int:
     return sum(stat.st_size for stat in stat_existing(files))
-
-
-def _format_size(count: int) -> str:
-    units = (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3))
-    return next(
-        (f"{format_three_digits(count / unit)} {name}" for name, unit in units if count >= 0.9995 * unit), f"{count} B"
-    )
 
 
 def _clean(entries: Sequence[Entry], *, asking: bool) -> None:
@@ -103,20 +96,20 @@ def _clean(entries: Sequence[Entry], *, asking: bool) -> None:
     for entry in entries:
         if deletable := {waste: _total_bytes(waste.files) for waste in find_deletable_files(entry)}:
             label = "failed, no checkpoint" if any(waste.dead for waste in deletable) else "unneeded checkpoints "
-            print_line(f"{_format_size(sum(deletable.values())):>7}  {label}  {entry.path}")
+            print_line(f"{format_bytes(sum(deletable.values())):>7}  {label}  {entry.path}")
             sizes |= deletable
     if any(entry.state == "stopped" for entry in entries):
         print(f"keeping stopped runs that have a checkpoint or were active in the last {INACTIVE_MINUTES} min")
     if not sizes:
         print("nothing to delete")
-    elif asking and not _confirm(f"Delete {_format_size(sum(sizes.values()))}? [y/N] "):
+    elif asking and not _confirm(f"Delete {format_bytes(sum(sizes.values()))}? [y/N] "):
         print("nothing was deleted")
     else:
         for waste in list(sizes):
             if not delete_run_files(waste):
                 print(escape_unprintable(f"keeping {waste.run}, which changed after it was listed"))
                 del sizes[waste]
-        print(f"deleted {_format_size(sum(sizes.values()))}")
+        print(f"deleted {format_bytes(sum(sizes.values()))}")
 
 
 def _confirm(question: str) -> bool:

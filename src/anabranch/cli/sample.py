@@ -148,7 +148,7 @@ def main(arguments: Sequence[str]) -> int:
 def _find_table(options: Arguments, trained: TrainedRun) -> Preparation | None:
     """Return the run's preprocessing if the samples are to be written as a table, and None for images.
 
-    A table without stored column types gives images, as in earlier releases, unless --out names a table file.
+    A table without stored column types gives images, unless --out names a table file.
     """
     record = trained.folder.read_data_record()
     preparation = record.preparation if record else None

@@ -103,8 +103,8 @@ def _make_checked_config(options: SimulateArguments) -> Config:
     if options.resume is not None:
         raise UsageError("`anabranch simulate` does not take --resume. To resume, run it again with the same --out.")
     config, target = as_config(options), options.target_error
-    if config.parallel.world not in ("auto", "simulated"):
-        raise UsageError(f"`anabranch simulate` cannot use --backend {config.parallel.world}. Remove --backend.")
+    if config.parallel.backend not in ("auto", "simulated"):
+        raise UsageError(f"`anabranch simulate` cannot use --backend {config.parallel.backend}. Remove --backend.")
     check_adds_batches(config, "simulate")
     if target is not None and not 0 < target < 1:
         raise UsageError(f"--target-error must be a fraction between 0 and 1, not {target}. Write 0.05 for 5%.")

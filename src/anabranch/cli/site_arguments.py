@@ -74,7 +74,7 @@ def prepare_check(
     process.own_strategy = (
         options.parallel.strategy if "strategy" in passed else (hosted.strategy or "").partition(" ")[0]
     )
-    of_sites = ("join", "site", "token_file", "min_replicas", "start_sites", "deadline", "order_site")
+    of_sites = ("join", "site", "token_file", "min_sites", "start_sites", "deadline", "order_site")
     parallel = replace(options.parallel, **dict.fromkeys(of_sites))  # type: ignore[arg-type]
     run = replace(options.run, backup=None, track=None)
     unresumed = replace(options, resume=None, auto_resume=False, overwrite=True, wait_for_job=False)
@@ -91,11 +91,11 @@ def _list_site_arguments(token_file: str, address: str | None, passed: set[str])
 def _list_machine_arguments(passed: set[str]) -> list[str]:
     added = [] if "device" in passed else ["--device=auto"]
     processes = count_mpi_ranks() or count_torchrun_ranks() or 1
-    if "split" not in passed:  # A site may return with another number of processes.
+    if "model_parallel" not in passed:  # A site may return with another number of processes.
         added.append(f"--model-parallel={processes}")
-    if "world" not in passed:  # The backend of its last start may not suit this launcher.
+    if "backend" not in passed:  # The backend of its last start may not suit this launcher.
         added.append("--backend=auto")
-    if processes > 1 and "cut" not in passed:
+    if processes > 1 and "parallelism" not in passed:
         added.append("--parallelism=fsdp")
     return added
 

@@ -22,7 +22,6 @@ from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import COLUMNS, format_count, wrap_lines
 from anabranch.utils.notices import reporting_replaced
-from anabranch.utils.option_names import standardize_arguments
 from anabranch.utils.output import print_line, print_lines
 
 DESCRIPTION = """\
@@ -34,7 +33,6 @@ parallelism.
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch split` with the command-line `arguments` and return the exit code."""
-    arguments = standardize_arguments(arguments)
     options = parse_options(SplitArguments, arguments, "anabranch split", DESCRIPTION)
     if options.out is not None:
         check_inputs_not_overwritten(Path(options.out), PLANS_FILE, ("--cluster", options.cluster, "cluster.toml"))

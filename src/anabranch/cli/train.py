@@ -14,6 +14,7 @@ from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.errors import UsageError
 from anabranch.experiments.output import write_html_report
 from anabranch.hosted.site import HostedSite, note_checkpoint, process
+from anabranch.migrations.options import upgrade_script
 from anabranch.simulation.auto_split import is_auto_parallel, make_planned_arguments, resolve_auto_for_training
 from anabranch.simulation.split_search import broadcast_plan, get_plan_options
 from anabranch.strategies.registry.catalogue import find
@@ -54,6 +55,7 @@ and that over --preset. Afterwards, run `anabranch evaluate RUN` or `anabranch p
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch train` with the command-line `arguments` and return the exit code."""
+    arguments = upgrade_script(arguments)
     options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
     if is_checked():
         process.open_sites += 1
@@ -104,31 +106,33 @@ def _train(arguments: Sequence[str], options: TrainArguments) -> int:
         config = use_current_processes(config, arguments)
     elif auto_parallel:
         config = resolve_auto_for_training(config, options.cluster)
-    if config.parallel.world == "mpi":
+    if config.parallel.backend == "mpi":
         reject_torchrun(shlex.join(["anabranch", "train", *arguments]))
-    is_backend_set, config = config.parallel.world != "auto", resolve_backend(config)
+    is_backend_set, config = config.parallel.backend != "auto", resolve_backend(config)
     is_new_site = resumed is None and (config.parallel.join is not None or is_checked())
     if is_new_site and "dtype" not in list_named_options(arguments, options) and uses_cuda(config.training.device):
         config = config.with_options(dtype="auto")
     if options.wait_for_job and config.parallel.join is None:
         raise UsageError("--wait-for-job has no effect without --join. Pass both or neither.")
-    if not is_backend_set and config.parallel.world not in PROCESS_BACKENDS:
+    if not is_backend_set and config.parallel.backend not in PROCESS_BACKENDS:
         warn_of_unused_processes()
     if is_hosted():
         note_checkpoint(resumed or str(config.run.out))
         HostedSite.read().leave_receipt("joined")
         HostedSite.read().leave_receipt("unfinished")
     rank_arguments = make_planned_arguments(arguments, config) if auto_parallel else arguments
-    command = ["train", *rank_arguments, "--backend", config.parallel.world]
+    command = ["train", *rank_arguments, "--backend", config.parallel.backend]
     if launcher := make_launcher(config):
         check_restarts(options.max_restarts, starting=True)
         max_restarts = options.max_restarts or SURVIVING_RESTARTS * config.parallel.survive
         return run_with_restarts(launcher, command, max_restarts, None if resumed is None else str(resumed))
     check_restarts(options.max_restarts, starting=False)
-    if config.parallel.survive and config.parallel.world not in PROCESS_BACKENDS:
+    if config.parallel.survive and config.parallel.backend not in PROCESS_BACKENDS:
         notice("--survive has no effect in a single process.")
     with (
-        running_watchdog() if config.parallel.survive and config.parallel.world in PROCESS_BACKENDS else nullcontext(),
+        running_watchdog()
+        if config.parallel.survive and config.parallel.backend in PROCESS_BACKENDS
+        else nullcontext(),
         nullcontext() if config.parallel.join is None else stamping_logs(),  # The logs of several sites are compared.
     ):
         train_in_this_process(

@@ -13,10 +13,8 @@ if TYPE_CHECKING:
         Account,
         CollectiveCost,
         Costs,
-        Fate,  # deprecated
         Ledger,
         Links,
-        Price,  # deprecated
         RankDied,
         ScheduledFailure,
         Span,
@@ -33,14 +31,12 @@ __all__ = [
     "Communicator",
     "Costs",
     "Counting",
-    "Fate",  # deprecated
     "Feature",
     "Json",
     "Ledger",
     "Links",
     "MpiCommunicator",
     "Op",
-    "Price",  # deprecated
     "RankDied",
     "ScheduledFailure",
     "SimulatedCommunicator",
@@ -55,8 +51,7 @@ export_lazily(
     __name__,
     {
         "comm.base": "Communicator Feature Json Op Window",
-        "comm.costs": "Account CollectiveCost Costs Ledger Links Price RankDied ScheduledFailure Span Transfer "
-        "ZeroCosts Fate",  # The last is deprecated.
+        "comm.costs": "Account CollectiveCost Costs Ledger Links RankDied ScheduledFailure Span Transfer ZeroCosts",
         "comm.mpi": "MpiCommunicator",
         "comm.simulated": "SimulatedCommunicator SimulatedWorld",
         "comm.wrappers": "Counting",

@@ -24,7 +24,6 @@ A communicator may also have the optional members below. If a member is missing 
 
 Access them through the functions in this module, which apply the defaults. A wrapper should forward these members.
 `anabranch.comm.slices` describes the optional methods `reduce_scatter` and `allgather_slices`.
-`spent`, `offstage` and `of_node` are deprecated names of `time_spent`, `untimed` and `split_by_node`.
 """
 
 import enum
@@ -273,26 +272,12 @@ class VirtualTime(Protocol):
         ...
 
 
-def _get_optional_member(comm: Communicator, name: str, deprecated_name: str) -> object:
-    """Look up an optional attribute of the communicator `comm` by its current or deprecated name, or return None.
-
-    The deprecated name has priority, so that an override of it in a user's subclass or wrapper is called. The exception
-    is a class that defines only the current name: its `__getattr__` might forward the other name past it.
-    """
-    if hasattr(type(comm), name) and not hasattr(type(comm), deprecated_name):
-        return getattr(comm, name, None)
-    try:
-        return getattr(comm, deprecated_name)
-    except AttributeError:
-        return getattr(comm, name, None)
-
-
 def get_time_spent_fn(comm: Communicator) -> Callable[[], TimeSpent] | None:
     """Return a function that reports this rank's working and waiting time, or None if `comm` does not measure it.
 
     The totals include all communicators that are related to `comm`, for example through `split`.
     """
-    member = _get_optional_member(comm, "time_spent", deprecated_name="spent")
+    member = getattr(comm, "time_spent", None)
     return cast(Callable[[], TimeSpent] | None, member)
 
 
@@ -301,7 +286,7 @@ def get_untimed(comm: Communicator) -> Communicator:
 
     Use it for traffic that is not part of the algorithm, such as checkpoints, metrics and reports.
     """
-    member = _get_optional_member(comm, "untimed", deprecated_name="offstage")
+    member = getattr(comm, "untimed", None)
     return cast(Communicator | None, member) or comm
 
 
@@ -382,7 +367,7 @@ def post_flags(comm: Communicator, flags: Tensor, op: Op) -> Request:
 
 def split_by_node(comm: Communicator) -> Communicator:
     """Return a communicator of the ranks that can share memory with this rank, in rank order. Collective."""
-    member = _get_optional_member(comm, "split_by_node", deprecated_name="of_node")
+    member = getattr(comm, "split_by_node", None)
     if member is not None:
         return cast(Callable[[], Communicator], member)()
     return comm if Feature.SHARED in comm.provides else comm.alone()

@@ -20,9 +20,6 @@ class CollectiveCost(NamedTuple):
     algorithm: str = ""
 
 
-Price = CollectiveCost  # deprecated
-
-
 class Transfer(NamedTuple):
     """The virtual start and end time of a data transfer, in seconds, excluding time spent in a queue."""
 
@@ -106,9 +103,6 @@ class ScheduledFailure:
 
     stops: float = math.inf
     noticed: float = math.inf
-
-
-Fate = ScheduledFailure  # deprecated
 
 
 Kind = Literal["computing", "waiting", "communicating"]

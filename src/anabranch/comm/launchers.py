@@ -16,10 +16,10 @@ from anabranch.utils.launch_info import (
 )
 from anabranch.utils.notices import notice
 
-World = Literal["auto", "single", "simulated", "mpi", "torch"]
+BackendName = Literal["auto", "single", "simulated", "mpi", "torch"]
 
 
-def detect_launched_ranks(requested: World) -> tuple[World, int]:
+def detect_launched_ranks(requested: BackendName) -> tuple[BackendName, int]:
     """Detect whether MPI or torch.distributed launched this process. Return the backend name and rank count.
 
     The count is 0 without a launcher. If both MPI and torch.distributed are available, the `requested` backend decides.
@@ -35,7 +35,7 @@ def detect_launched_ranks(requested: World) -> tuple[World, int]:
     return "mpi", n_launched
 
 
-def is_standalone(requested: World) -> bool:
+def is_standalone(requested: BackendName) -> bool:
     """Return whether this process trains by itself, ignoring any other processes that a launcher started.
 
     `requested` is the backend that the user asked for.
@@ -45,15 +45,15 @@ def is_standalone(requested: World) -> bool:
     )
 
 
-def check_ranks_launched(backend: World, ranks: int) -> None:
+def check_ranks_launched(backend: BackendName, ranks: int) -> None:
     """Raise if a script requests a multi-process backend but was started without a launcher or process group.
 
     `ranks` is the number of processes that the run needs.
 
     With the backend "auto", processes that were launched but have no process group only cause a warning.
     """
-    if backend not in get_args(World):
-        raise unknown_name("backend", str(backend), get_args(World))
+    if backend not in get_args(BackendName):
+        raise unknown_name("backend", str(backend), get_args(BackendName))
     if backend == "mpi":
         reject_torchrun("python script.py")
     if (

@@ -410,5 +410,5 @@ class _Receiving:
 def _make_unsupported_error(feature: str) -> Unsupported:
     return Unsupported(
         f"{feature} requires one process per worker. "
-        f"Start as many processes as workers, or use {flag('world')} simulated."
+        f"Start as many processes as workers, or use {flag('backend')} simulated."
     )

@@ -167,9 +167,6 @@ def open_store(comm: Communicator) -> Store:
     return server or TCPStore(host, int(port))
 
 
-_open_store = open_store  # deprecated
-
-
 def _serve_store(*, is_local: bool) -> TCPStore:
     if not is_local:
         return TCPStore(LOOPBACK, 0, is_master=True, wait_for_workers=False)

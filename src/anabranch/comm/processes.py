@@ -155,7 +155,7 @@ def await_ranks(absent: Callable[[], str], timeout: float | None = None) -> None
         waited = time.monotonic() - start
         error = UsageError(
             f"Waited {waited:.0f} s for {missing} to join. Make the same call on every rank, use "
-            f"{flag('world', 'single')} to train in one process, or set {JOIN_SECONDS} to wait longer."
+            f"{flag('backend', 'single')} to train in one process, or set {JOIN_SECONDS} to wait longer."
         )
         if waited > limit:
             raise error

@@ -108,7 +108,7 @@ class StagingCommunicator(CommunicatorWrapper):
             return self._comm.shared(local)
         raise Unsupported(
             f"This strategy needs shared memory, but processes cannot share memory on {self._device.type}. "
-            f"Use {flag('world')} simulated, or a strategy that sends messages, such as 'downpour'."
+            f"Use {flag('backend')} simulated, or a strategy that sends messages, such as 'downpour'."
         )
 
     def split_by_node(self) -> Self:

@@ -12,7 +12,7 @@ from anabranch.comm import base, checks, slices
 from anabranch.comm.base import Communicator, Feature, Json, Op, Request, TimeSpent, VirtualTime, Window
 
 
-class Around(ABC):
+class CommunicatorWrapper(ABC):
     """A base class for communicator wrappers. It forwards operations without tensor arguments, such as `barrier`."""
 
     rank: int
@@ -52,10 +52,6 @@ class Around(ABC):
         """Return a wrapped communicator of the ranks that can share memory with this rank. Collective."""
         return self._wrap(base.split_by_node(self._comm))
 
-    def of_node(self) -> Self:  # deprecated
-        """Return `split_by_node()`. This method is a deprecated alias."""
-        return self.split_by_node()
-
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
         """Collect the JSON-serializable object `record` from each rank on rank `root`.
 
@@ -73,21 +69,9 @@ class Around(ABC):
         return base.get_time_spent_fn(self._comm)
 
     @property
-    def spent(  # deprecated
-        self,
-    ) -> Callable[[], TimeSpent] | None:
-        """Deprecated alias of `time_spent`."""
-        return self.time_spent
-
-    @property
     def untimed(self) -> Self:
         """A wrapped communicator of the same ranks whose messages take no virtual time."""
         return self._wrap(base.get_untimed(self._comm))
-
-    @property
-    def offstage(self) -> Self:  # deprecated
-        """Deprecated alias of `untimed`."""
-        return self.untimed
 
     @property
     def virtual_time(self) -> VirtualTime | None:
@@ -113,9 +97,6 @@ class Around(ABC):
     def background_sums(self) -> bool:
         """Whether `start_allreduce` sums in rank order while this rank computes."""
         return hasattr(self, "start_allreduce") and base.sums_in_background(self._comm)
-
-
-CommunicatorWrapper = Around  # the class keeps its deprecated name, which is public as the base of released classes
 
 
 class Counting(CommunicatorWrapper):

@@ -13,20 +13,16 @@ if TYPE_CHECKING:
     from anabranch.data.dataset import Dataset, check_unit_interval
     from anabranch.data.division import (
         DataSplits,
-        Division,  # deprecated
-        watched,  # deprecated
         with_validation_split,
     )
     from anabranch.data.examples import Examples, in_memory
-    from anabranch.data.formats.catalogue import FORMATS
-    from anabranch.data.legacy.rules import (
-        CURRENT_RULES,
-        TODAY,  # deprecated
-        Rules,
+    from anabranch.data.fingerprint import (
+        Fingerprint,
+        compute_fingerprint,
     )
+    from anabranch.data.formats.catalogue import FORMATS
     from anabranch.data.preparation import (
         DataRecord,
-        Note,  # deprecated
         Preparation,
     )
     from anabranch.data.program.in_memory import Source, as_dataset
@@ -40,31 +36,22 @@ if TYPE_CHECKING:
         smallest_batch,
         steps_per_epoch,
     )
-    from anabranch.data.sketch import (
-        Fingerprint,
-        Sketch,  # deprecated
-        compute_fingerprint,
-        sketch,  # deprecated
-    )
     from anabranch.data.sources import SOURCES, load, load_unscaled
+    from anabranch.migrations.config import CURRENT_RULES, Rules
 
 __all__ = [
     "CURRENT_RULES",
     "FORMATS",
     "SOURCES",
-    "TODAY",  # deprecated
     "DataRecord",
     "DataSplits",
     "Dataset",
-    "Division",  # deprecated
     "Examples",
     "Fingerprint",
-    "Note",  # deprecated
     "Preparation",
     "Rules",
     "Scale",
     "Scaling",
-    "Sketch",  # deprecated
     "Source",
     "as_dataset",
     "check_sharding",
@@ -78,10 +65,8 @@ __all__ = [
     "load_unscaled",
     "shard",
     "shard_length",
-    "sketch",  # deprecated
     "smallest_batch",
     "steps_per_epoch",
-    "watched",  # deprecated
     "with_validation_split",
 ]
 
@@ -89,16 +74,16 @@ export_lazily(
     __name__,
     {
         "data.dataset": "Dataset check_unit_interval",
-        "data.division": "DataSplits Division watched with_validation_split",
+        "data.division": "DataSplits with_validation_split",
         "data.examples": "Examples in_memory",
         "data.formats.catalogue": "FORMATS",
-        "data.legacy.rules": "CURRENT_RULES TODAY Rules",
-        "data.preparation": "DataRecord Note Preparation",
+        "data.preparation": "DataRecord Preparation",
         "data.program.in_memory": "Source as_dataset",
         "data.program.loader": "from_torch",
         "data.scaling": "Scale Scaling fit",
         "data.sharding": "check_sharding epoch_batches shard shard_length smallest_batch steps_per_epoch",
-        "data.sketch": "Fingerprint Sketch compute_fingerprint sketch",
+        "data.fingerprint": "Fingerprint compute_fingerprint",
         "data.sources": "SOURCES load load_unscaled",
+        "migrations.config": "CURRENT_RULES Rules",
     },
 )

@@ -1,6 +1,6 @@
-"""Data that are prepared as those of another site were, so that both can train one model.
+"""Data that are prepared as a stored run has them, or like those of another site that trains the same model.
 
-The other site's `Preparation` gives the columns, categories, scaling and classes. Nothing is fitted here.
+That `Preparation` gives the columns, categories, scaling and classes. Nothing is fitted here.
 """
 
 import json
@@ -76,7 +76,13 @@ def _check_sizes(column: Column) -> None:
 
 def read_like(config: DataConfig, shared: Preparation) -> DataConfig:
     """Return `config` for reading data with the columns and the kind of targets of the `shared` preparation."""
-    schema = config.schema
+    schema = replace(config.schema, keep_unlabeled=config.schema.keep_unlabeled and shared.has_unlabeled)
+    if not shared.is_shared:  # These are the data to which it was fitted.
+        schema = replace(schema, columns=shared.columns, label_column=shared.label_column, table=shared.table)
+        config = replace(config, schema=replace(schema, encoding=shared.encoding, is_training=True))
+        if shared.targets or (shared.class_names and not config.regression):
+            config = replace(config, problem="regression" if shared.targets else "classification")
+        return config
     if shared.table:
         _check_column_options(config, shared.table)
     if shared.columns or shared.table:
@@ -139,10 +145,12 @@ def renumber_classes(examples: Examples, own: Sequence[str], config: DataConfig,
     return replace(examples, labels=table[examples.labels].where(examples.labels >= 0, examples.labels))
 
 
-def check_width(width: int, expected: int, name: str) -> None:
-    """Raise a `DataError` unless examples with `width` features suit a job that has the `expected` number."""
+def check_width(width: int, expected: int, name: str, shared: Preparation) -> None:
+    """Raise a `DataError` unless examples with `width` features suit `shared`, which has the `expected` number."""
     if width != expected:
-        raise DataError(f"{name} has {width:,} features, but the job's data have {expected:,}. Provide the same ones.")
+        raise DataError(
+            f"{name} has {width:,} features, but {shared.owner} data have {expected:,}. Provide the same ones."
+        )
 
 
 def warn_of_other_units(raw: Examples, shared: Preparation, name: str) -> None:

@@ -9,14 +9,13 @@ import torch
 from torch import Tensor
 
 from anabranch.data.examples import CHUNK_ROWS, Examples, check_finite, join_features
+from anabranch.data.fingerprint import Fingerprint, compute_fingerprint
 from anabranch.data.labels import integer_class_names
 from anabranch.data.lazy.lazy_dataset import LazyExamples
-from anabranch.data.preparation import Preparation
+from anabranch.data.preparation import DataRecord, Preparation
 from anabranch.data.ranges import is_square
 from anabranch.data.scaling import Scaling
-from anabranch.data.sketch import Fingerprint
 from anabranch.errors import DataError, UsageError, flag
-from anabranch.utils.deprecation import with_deprecated_names
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 
@@ -111,16 +110,15 @@ class Partitions:
         sizes: Number of training examples on each rank.
         offset: Squared norm of the mean input (`magnitude.squared_mean_norm`), averaged over the partitions.
         variance: Mean feature variance (`magnitude.mean_feature_variance`), averaged over the partitions.
-        sketch: Combined fingerprint of all partitions.
+        fingerprint: Combined fingerprint of all partitions.
     """
 
     sizes: tuple[int, ...]
     offset: float
     variance: float
-    sketch: Fingerprint
+    fingerprint: Fingerprint
 
 
-@with_deprecated_names()
 @dataclass(frozen=True, eq=False)
 class Dataset:
     """A training set and a test set with the same features, validated on construction.
@@ -170,6 +168,17 @@ class Dataset:
         return replace(self, train=train, test=test, validation=None, classes=0, unlabeled=None)
 
     @property
+    def fingerprint(self) -> Fingerprint:
+        """The fingerprint of these data, with all of their partitions."""
+        if self.partitions:
+            return self.partitions.fingerprint
+        return compute_fingerprint(self.train, self.test, self.classes, self.unlabeled)
+
+    def matches(self, record: DataRecord) -> bool:
+        """Return whether these are the data of the run with that `record`."""
+        return record.find_difference(self.fingerprint) is None
+
+    @property
     def examples(self) -> int:
         """Total number of training examples on all ranks."""
         return sum(self.partitions.sizes) if self.partitions else len(self.train)
@@ -192,13 +201,9 @@ class Dataset:
         """Description of the targets for messages, such as "10 classes" or "1 regression target"."""
         return format_count(self.outputs, "regression target") if self.targets else f"{self.classes} classes"
 
-    predicted = target_description  # deprecated
-
     def with_shape(self, shape: tuple[int, ...] | None) -> "Dataset":
         """Return a copy whose batches hold examples of the given `shape`, or flat rows if `shape` is None."""
         return self.map_splits(lambda part: replace(part, shape=shape))
-
-    in_shape = with_shape  # deprecated
 
     def with_max_batch(self, size: int) -> "Dataset":
         """Return a copy of the dataset with `size` as the maximum number of examples per forward pass.
@@ -233,8 +238,6 @@ class Dataset:
         train, test = _increment_labels(self.train), _increment_labels(self.test)
         validation = None if self.validation is None else _increment_labels(self.validation)
         return replace(self, train=train, test=test, validation=validation, classes=outputs, preparation=preparation)
-
-    fitting = align_labels  # deprecated
 
     def __post_init__(self) -> None:
         self.validate()

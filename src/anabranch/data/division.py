@@ -93,8 +93,6 @@ class DataSplits:
         test, validation, unlabeled = (part and change(part) for part in (self.test, self.validation, self.unlabeled))
         return replace(self, train=change(self.train), test=test, validation=validation, unlabeled=unlabeled)
 
-    each = map_splits  # deprecated
-
     def with_targets(self, scaling: Scaling) -> "DataSplits":
         """Return a copy of the splits with their regression targets rescaled by `scaling`.
 
@@ -108,9 +106,6 @@ class DataSplits:
             return replace(part, labels=scaling.transform(original))
 
         return replace(self.map_splits(scaled), targets=scaling)
-
-
-Division = DataSplits  # deprecated
 
 
 @dataclass(frozen=True, eq=False)
@@ -127,6 +122,7 @@ class RawSplits(DataSplits):
         is_regression: Whether the labels are regression targets [n, outputs] that `split_and_encode` must scale.
         stored_dtype: Dtype of the features in their source, if `parts.normalize_dtypes` may have changed it.
         unlabeled_rows: Number of rows at the end of `train` whose labels are only placeholders.
+        is_table: Whether `DataConfig.holdout` applies. That depends on neither the format nor the model.
     """
 
     narrowed: bool = False
@@ -134,6 +130,7 @@ class RawSplits(DataSplits):
     is_regression: bool = False
     stored_dtype: torch.dtype | None = None
     unlabeled_rows: int = 0
+    is_table: bool = False
 
 
 Pool = Callable[[DataSplits, Scale], tuple[DataSplits, Scaling]]
@@ -161,6 +158,8 @@ def assemble(
     if config.classes is None and not (config.regression or config.declared_classes):
         check_plausible_classes(division.classes, len(parts.train) + len(parts.test or ()), division.classes - 1, name)
     if config.shared:
+        if pool and not config.shared.is_shared:
+            division = pool(division, "none")[0]
         division, scaling = _apply_preparation(division, parts, config, config.shared)
     else:
         division, scaling = _fit_preparation(division, parts, config, pool, find_ids)
@@ -170,7 +169,7 @@ def assemble(
     preparation = Preparation(
         scaling,
         class_names=division.class_names,
-        says=_summarize(division, held_out, scaling),
+        description=_summarize(division, held_out, scaling),
         notes=tuple(map(spell_options, division.notes)),
         columns=division.columns,
         kind=division.kind,
@@ -179,8 +178,11 @@ def assemble(
         targets=division.targets,
         shape=division.shape if scaling.ids else None,
         table=division.table,
-        is_shared=config.shared is not None,
+        is_shared=bool(config.shared and config.shared.is_shared),
+        has_unlabeled=division.unlabeled is not None,
     )
+    if config.shared and not config.shared.is_shared and config.shared.description:  # It tells how it was fitted.
+        preparation = replace(preparation, description=config.shared.description, notes=config.shared.notes)
     unlabeled = division.unlabeled and scaling.apply(division.unlabeled, config.dtype)
     return Dataset(
         name, train, test, division.classes, division.image_shape, preparation, division.shape, unlabeled=unlabeled
@@ -208,7 +210,9 @@ def _fit_preparation(
     if ids:
         scaling, division = keep_ids(ids), replace(division, image_shape=None)
     if config.binarise:
-        scaling = replace(scaling, binary=config.binarise, says=f"{scaling.says}, then binarized ({config.binarise})")
+        scaling = replace(
+            scaling, binary=config.binarise, description=f"{scaling.description}, then binarized ({config.binarise})"
+        )
     return division, scaling
 
 
@@ -221,16 +225,20 @@ def _apply_preparation(
     if config.schema.weights and raw.weights is None:
         raise UsageError(f"{name} has no column '{config.schema.weights}'. Name another in {flag('sample_weight')}.")
     if shared.encoding:
-        check_width(raw.width, len(shared.encoding), name)
-        is_coded = is_typed(shared.encoding) and _is_large(len(raw), shared.encoding) and not shared.scaling.binary
+        check_width(raw.width, len(shared.encoding), name, shared)
+        is_large = is_typed(shared.encoding) and _is_large(len(raw), shared.encoding)
+        is_coded = is_large and raw.labels is not None and not (config.generative or shared.scaling.binary)
         dtype = config.dtype if is_typed(shared.encoding) else torch.float64
         division = _apply_encoding(division, parts, shared.encoding, None if is_coded else dtype)
     elif parts.categories is not None:
-        raise DataError(f"{name} has categories or missing values, but the job's data have only numbers. Convert them.")
+        raise DataError(
+            f"{name} has categories or missing values, but {shared.owner} data have only numbers. Convert them."
+        )
     for factors in (shared.scaling.scale, shared.scaling.shift):
         if factors.dim():
-            check_width(division.train.width, len(factors), name)
-    warn_of_other_units(raw, shared, name)
+            check_width(division.train.width, len(factors), name, shared)
+    if shared.is_shared:
+        warn_of_other_units(raw, shared, name)
     if parts.is_regression and raw.labels is not None:
         division = division.with_targets(shared.targets or fit_target_scaling(raw, config.log_target))
     if shared.scaling.ids:
@@ -275,7 +283,7 @@ def _choose_scale(config: DataConfig, ids: IdType | None) -> Scale:
 
 def _wants_binary_inputs(config: DataConfig) -> bool:
     """Return whether data with two values become 0 and 1. They do not if the user has asked for Gaussian units."""
-    if not (config.generative and config.behavior.binary_two_values):
+    if not config.generative:
         return False
     return config.mixed_units or config.scale in ("auto", "minmax")
 
@@ -321,7 +329,7 @@ def _summarize(division: DataSplits, held_out: Examples, scaling: Scaling) -> st
         targets = "one label per position"
         if not division.train.features.is_floating_point() and not pixels:
             size = f"sequences of {format_count(division.train.width, 'token')}"
-    contents = f"{size}; {scaling.says}"
+    contents = f"{size}; {scaling.description}"
     if isinstance(train := division.train, LazyExamples) and train.description:
         contents = train.description
         if train.variable_targets or (labels is not None and labels.dim() > 1):
@@ -378,11 +386,11 @@ def _split_parts(name: str, parts: RawSplits, config: DataConfig) -> DataSplits:
     if test is None and config.test_fraction:
         choose = None
         order = None
-        if config.behavior.checked_tables and _is_typed_table(parts):
+        if config.holdout != "random" and parts.is_table:
             from anabranch.data.tables import holdout  # imports pandas
 
             choose = partial(holdout.choose_test_rows, train, parts.columns)
-            if config.behavior.content_order:
+            if config.holdout == "content":
                 order = holdout.order_by_content(train, parts.categories or {}, config.seed)
                 if parts.table and train.labels is not None:
                     holdout.warn_of_times(parts.table)
@@ -432,7 +440,6 @@ def _encode_typed(division: DataSplits, parts: RawSplits, config: DataConfig, sc
         dates={index for index, column in enumerate(features) if column.type == "date"},
         integers_as_categories=config.categorical,
         generative=config.generative,
-        checked=config.behavior.checked_tables,
         binary_two_values=scale != "none" and _wants_binary_inputs(config),
     )
     raw, is_supervised = pooled or division.train, division.train.labels is not None and not config.generative
@@ -441,26 +448,20 @@ def _encode_typed(division: DataSplits, parts: RawSplits, config: DataConfig, sc
         encoding = fit_typed_encoding(pooled or division.fitted, words, division.columns, options)
         train: Examples = code_examples(raw, words, encoding, quiet=True)
         has_targets = parts.is_regression and raw.labels is not None
-        if has_targets and not options.checked:
-            train = encode_examples(raw, words, encoding, config.dtype, quiet=True)
-        return (
-            encoding,
-            train,
-            fit_target_scaling(train, config.log_target, checked=options.checked) if has_targets else None,
-        )
+        return encoding, train, fit_target_scaling(train, config.log_target, is_encoded=True) if has_targets else None
 
     encoding, train, targets = fit_with(options)
-    can_check = options.checked and is_supervised and not config.regression and len(raw) >= _MIN_CHECKED_ROWS
+    can_check = is_supervised and not config.regression and len(raw) >= _MIN_CHECKED_ROWS
     if can_check and any(column.number and column.number.knots for column in encoding):
         linear = fit_with(replace(options, compress=False))
         if bool((estimate_errors(*linear[1:]) < _CLEAR_GAIN * estimate_errors(train, targets)).all()):
             encoding, _, targets = linear
-    if options.checked and isinstance(targets, LogScaling) and targets.correction is None:
+    if isinstance(targets, LogScaling) and targets.correction is None:
         notice(
             "A few rows make up most of the target's total, so its mean cannot be estimated. Predictions are medians, "
             f"and add up to less than the true total. To predict means all the same, use {flag('log_target', 'no')}."
         )
-    keep_codes = options.checked and is_supervised and _is_large(len(raw), encoding) and not config.binarise
+    keep_codes = is_supervised and _is_large(len(raw), encoding) and not config.binarise
     division = _apply_encoding(
         _report_encoding(division, encoding), parts, encoding, None if keep_codes else config.dtype
     )
@@ -513,9 +514,6 @@ def with_validation_split(dataset: Dataset, fraction: float, seed: int) -> Datas
         )
     train, validation = split(dataset.train, seed, fraction, _VALIDATION_STREAM)
     return replace(dataset, train=train, validation=validation)
-
-
-watched = with_validation_split  # deprecated
 
 
 def split(

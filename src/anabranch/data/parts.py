@@ -109,11 +109,13 @@ def from_content(
     test = parts.test and replace(parts.test, origin=content.origin_test)
     stored = train.features.dtype
     kind: Kind = "given" if content.words is None else "table"
+    found = kind
+    if content.words is None and not (keep_features and (config.holdout == "random" or train.mapped)):
+        found = infer_data_kind(train, pictures=content.images or content.x.ndim > 2, names=content.columns)
     if not keep_features:
-        if content.words is None:
-            names = content.columns if config.behavior.use_column_names else ()
-            kind = infer_data_kind(train, pictures=content.images or content.x.ndim > 2, names=names)
+        kind = found
         train, test = normalize_dtypes(train, test, kind, data_name)
+    is_large = train.mapped or (stored == torch.uint8 and 4 * train.features.numel() > FLOAT32_LIMIT_BYTES)
     return replace(
         parts,
         train=train,
@@ -128,6 +130,7 @@ def from_content(
         stored_dtype=stored,
         table=content.table,
         unlabeled_rows=content.unlabeled,
+        is_table=found == "table" and not is_large,
     )
 
 

@@ -1,28 +1,20 @@
 """The description of a run's data preprocessing, which is saved in the run's `data.json`.
 
-Format 1 (release 0.1.0) holds only the dataset fingerprint. Format 2 adds the preprocessing, so that new data can be
-scaled and their labels numbered without the training data. Format 3 adds the encoding of categorical and missing
-values, binarization and target scaling. A run that uses none of these writes format 2, which older releases can read.
-Format 4 adds the dtype and shape of ids, and only runs on ids write it. Format 5 adds the column types of
-a table, an encoding that includes the scaling, and the logarithm of targets. Only runs that use one of these write it.
-Format 6 adds how a language model's text was read. Only runs that convert their file or add start tokens write it.
-Format 7 adds that `.bin` files hold token ids, not text. Only runs on token ids write it.
-Format 8 adds a column's `notation`, the day of the month, and the correction of a logarithmic target.
-Format 9 adds the fingerprint of the unlabeled rows on which a DBN is pretrained.
-Format 10 adds the mark of a column whose two values become 0 and 1.
-Format 11 adds the mark of a preparation that the sites of a job share, which is not fitted again on a resume.
+A format only adds keys to the one before, so that one reader takes all. docs/reference/compatibility.md lists them.
 """
 
 import json
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 from torch import Tensor
 
+from anabranch.data.fingerprint import Fingerprint
 from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Scaling
-from anabranch.data.sketch import Fingerprint
 from anabranch.data.tables.column_summary import tabulate_columns
 from anabranch.data.tables.columns import Column, Encoding, NumberScale, is_typed, without_clipping
 from anabranch.data.tables.decoding import decode_inputs
@@ -31,9 +23,6 @@ from anabranch.data.targets import LogScaling, read_target_scaling
 from anabranch.utils.formatting import format_amount
 
 FORMAT = 11
-_TWO_VALUES_FORMAT = 10
-_UNLABELED_FORMAT = 9
-_PLAIN_FORMAT, _ENCODED_FORMAT, _IDS_FORMAT, _TYPED_FORMAT, _TEXT_FORMAT, _TOKEN_FORMAT, _NOTATION_FORMAT = range(2, 9)
 
 NO_TEST_SET = "No test set is held out, so the test scores are those of training examples. New data will score worse."
 """The note of data whose test fraction is 0."""
@@ -41,21 +30,25 @@ NO_TEST_SET = "No test set is held out, so the test scores are those of training
 
 @dataclass(frozen=True)
 class TextReading:
-    """The way in which a language model's files become windows. The defaults are those of release 0.2.
+    """The way in which a language model's files become windows. By default, files are taken as they are.
 
     Attributes:
         converted: Whether JSON and UTF-16 files are converted to their text, instead of being taken as they are.
         start_tokens: Tokens at the start of each window.
         token_files: Whether `.bin` files hold token ids, instead of text.
+        keeps_mark: Whether a byte-order mark is part of the text. This and the next are set only by a migration.
+        sort_folder: Function that gives the files of a folder their roles. The end of the last is then held out.
     """
 
     converted: bool = False
     start_tokens: tuple[int, ...] = ()
     token_files: bool = False
+    keeps_mark: bool = False
+    sort_folder: Callable[[Path], Any] | None = None
 
     def as_json(self) -> dict[str, Any]:
-        """Return a JSON-serializable dict, which has the keys of format 6 unless the run reads token ids."""
-        return {name: value for name, value in asdict(self).items() if value or name != "token_files"}
+        """Return a JSON-serializable dict."""
+        return {"converted": self.converted, "start_tokens": self.start_tokens, "token_files": self.token_files}
 
     @classmethod
     def from_json(cls, content: dict[str, Any]) -> "TextReading":
@@ -70,7 +63,7 @@ class Preparation:
     Attributes:
         scaling: Feature scaling, fitted to the training set.
         class_names: Names of the classes in the source, ordered by class index. Empty for unlabeled data.
-        says: One-line summary of the data and their preprocessing. Also available as `description`.
+        description: One-line summary of the data and their preprocessing.
         columns: Names of the features, if they have names.
         kind: Whether the data were treated as images, as a table or as arrays passed from Python.
         notes: Messages about unused content and about decisions made for the user.
@@ -80,14 +73,15 @@ class Preparation:
         targets: Scaling of the regression targets.
         shape: Shape of one example of ids, if it is not a flat row. See `Dataset.shape`.
         table: Types and writing conventions of the columns, if the data are a table with column types.
-        text: Reading of a language model's text. None for other data, and for a file that is used as it is.
+        text: Reading of a language model's text. None for other data.
         file_roles: Lines that say which files of a folder are trained on and held out. They are not stored.
         is_shared: Whether it is that of a job across sites, and may have been fitted to another site's rows.
+        has_unlabeled: Whether it was also fitted to rows without a label. The fingerprint stores that.
     """
 
     scaling: Scaling
     class_names: tuple[str, ...] = ()
-    says: str = ""
+    description: str = ""
     notes: tuple[str, ...] = ()
     columns: tuple[str, ...] = ()
     kind: Kind = "given"
@@ -99,11 +93,12 @@ class Preparation:
     text: TextReading | None = None
     file_roles: tuple[str, ...] = ()
     is_shared: bool = False
+    has_unlabeled: bool = False
 
     @property
-    def description(self) -> str:
-        """One-line summary of the data and their preprocessing."""
-        return self.says
+    def owner(self) -> str:
+        """The words for the one whose data it describes, for messages."""
+        return "the job's" if self.is_shared else "the run's"
 
     def describe_columns(self) -> list[str]:
         """Return the lines of a short table of the columns by type, or no lines if the columns have no types."""
@@ -150,8 +145,6 @@ class Preparation:
         blocks = values.split_with_sizes([column.width for column in encoding])
         return {column.name: _format_cell(block, column) for column, block in zip(encoding, blocks, strict=True)}
 
-    cells = decode_row  # deprecated
-
     def as_json(self) -> dict[str, Any]:
         """Return a JSON-serializable dict from which `from_json` restores the preprocessing exactly."""
         optional: dict[str, Any] = {"encoding": [column.as_json() for column in self.encoding]} if self.encoding else {}
@@ -161,7 +154,7 @@ class Preparation:
         optional |= {"text": self.text.as_json()} if self.text else {}
         optional |= {"shared": True} if self.is_shared else {}
         return {
-            "says": self.says,
+            "says": self.description,
             "notes": list(self.notes),
             "class_names": list(self.class_names),
             "columns": list(self.columns),
@@ -212,65 +205,30 @@ class DataRecord:
     """The contents of a run's `data.json`: the fingerprint and the preprocessing of its dataset.
 
     Attributes:
-        sketch: Fingerprint that identifies the dataset. Also available as `fingerprint`.
-        preparation: Preprocessing of the dataset. None for a run started under release 0.1.0, where it was fixed.
+        fingerprint: Fingerprint that identifies the dataset.
+        preparation: Preprocessing of the dataset. None in format 1, and for a `Dataset` that a user has built.
     """
 
-    sketch: Fingerprint
+    fingerprint: Fingerprint
     preparation: Preparation | None = None
 
-    @property
-    def fingerprint(self) -> Fingerprint:
-        """Fingerprint that identifies the dataset."""
-        return self.sketch
-
-    @property
-    def shared_preparation(self) -> Preparation | None:
-        """The preparation if it is that of a job across sites, and otherwise None."""
-        return self.preparation if self.preparation and self.preparation.is_shared else None
+    def find_difference(self, fingerprint: Fingerprint) -> str | None:
+        """Describe how data with that `fingerprint` differ from the run's, or return None if they do not."""
+        expected = self.fingerprint
+        if self.preparation is None and not fingerprint.classes:  # Format 1 counts integer targets as classes.
+            expected = replace(expected, classes=0)
+        return expected.difference(fingerprint)
 
     def as_json(self) -> str:
         """Serialize the dataset's fingerprint and preprocessing as the JSON text of `data.json`."""
-        sketch = self.sketch.as_dict()
-        # The counts are repeated at the top level, where format 1 has them.
+        sketch = asdict(self.fingerprint)
         counts = {name: count for name, count in sketch.items() if name not in ("values", "unlabeled")}
-        content = {"format": self._format, **counts, "sketch": sketch}
+        content = {"format": FORMAT, **counts, "sketch": sketch}
         return json.dumps(content | (self.preparation.as_json() if self.preparation else {}))
-
-    @property
-    def _format(self) -> int:
-        """The oldest `data.json` format version that can represent this dataset's preprocessing."""
-        if self.shared_preparation:
-            return FORMAT
-        encoding = self.preparation.encoding if self.preparation else ()
-        if any(column.number and column.number.two_values for column in encoding):
-            return _TWO_VALUES_FORMAT
-        if self.sketch.unlabeled:
-            return _UNLABELED_FORMAT
-        if (preparation := self.preparation) is None:
-            return _PLAIN_FORMAT
-        if preparation.text:
-            return _TOKEN_FORMAT if preparation.text.token_files else _TEXT_FORMAT
-        columns = (*preparation.table.columns, preparation.table.target) if preparation.table else ()
-        if (
-            any(column and column.notation for column in columns)
-            or any(column.date and column.date.monthly for column in preparation.encoding)
-            or getattr(preparation.targets, "correction", None) is not None
-        ):
-            return _NOTATION_FORMAT
-        if preparation.table or isinstance(preparation.targets, LogScaling):
-            return _TYPED_FORMAT
-        if preparation.scaling.ids:
-            return _IDS_FORMAT
-        return (
-            _ENCODED_FORMAT
-            if preparation.encoding or preparation.targets or preparation.scaling.binary
-            else _PLAIN_FORMAT
-        )
 
     @classmethod
     def from_json(cls, text: str) -> "DataRecord":
-        """Parse the text of a run's `data.json`, including files written by release 0.1.0.
+        """Parse the text of a run's `data.json`, of any format.
 
         Raises:
             ValueError: The text is malformed or was written by a newer release.
@@ -278,13 +236,12 @@ class DataRecord:
         content = json.loads(text)
         if not isinstance(content, dict) or "format" not in content:
             return cls(Fingerprint.from_json(text))
-        if content["format"] not in range(_PLAIN_FORMAT, FORMAT + 1):
+        if content["format"] not in range(2, FORMAT + 1):
             raise ValueError(f"The run's data.json has format {content['format']}, which requires a newer release")
         try:
-            sketch = Fingerprint.from_json(json.dumps(content["sketch"]))
-            return cls(sketch, Preparation.from_json(content) if "scaling" in content else None)
+            fingerprint = Fingerprint.from_json(json.dumps(content["sketch"]))
+            if "scaling" not in content:
+                return cls(fingerprint)
+            return cls(fingerprint, replace(Preparation.from_json(content), has_unlabeled=bool(fingerprint.unlabeled)))
         except (KeyError, TypeError) as error:
             raise ValueError("The run's data.json has missing or invalid fields") from error
-
-
-Note = DataRecord  # deprecated

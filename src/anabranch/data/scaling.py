@@ -9,7 +9,7 @@ training. For files, `--scale auto` depends on the values, not on their stored d
 
 A table whose columns have types is scaled by its encoding instead. See `column_fitting`.
 
-Arrays passed from Python are scaled by their dtype, as all data were in release 0.1.0. See `_fit_by_dtype`.
+Arrays passed from Python are scaled by their dtype. See `_fit_by_dtype`.
 """
 
 from collections.abc import Callable
@@ -23,7 +23,6 @@ from anabranch.data.examples import Examples, IdType, in_memory
 from anabranch.data.ranges import Kind, Ranges, compute_ranges, iter_feature_chunks
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.seeding import generator
-from anabranch.utils.deprecation import with_deprecated_names
 
 Scale = Literal["auto", "none", "minmax", "standard", "robust"]
 Binary = Literal["threshold", "inverted", "sampled"]
@@ -32,7 +31,6 @@ _BINARY_STREAM = int.from_bytes(b"binary")
 BRIGHT_PIXEL = 64  # Images whose brightest pixel reaches this value are assumed to use the range 0 to 255.
 
 
-@with_deprecated_names()
 @dataclass(frozen=True, eq=False)
 class Scaling:
     """A fitted feature scaling, `features * scale + shift`, with optional binarization.
@@ -41,7 +39,7 @@ class Scaling:
         scale: Factor ([] or [features], float64).
         shift: Offset ([] or [features], float64).
         span: Minimum and maximum of the data that the scaling was fitted to. None if the data were not scanned.
-        says: Short description of the scaling. Also available as `description`.
+        description: Short description of the scaling.
         binary: Method by which the scaled values are binarized, if any.
         ids: Dtype in which a module takes the features if they are ids, such as tokens. Ids are not scaled.
     """
@@ -49,14 +47,9 @@ class Scaling:
     scale: Tensor
     shift: Tensor
     span: tuple[float, float] | None = None
-    says: str = ""
+    description: str = ""
     binary: Binary | None = None
     ids: IdType | None = None
-
-    @property
-    def description(self) -> str:
-        """Short description of the scaling, such as "values 0 to 16 scaled to [0, 1]"."""
-        return self.says
 
     @property
     def changes_nothing(self) -> bool:
@@ -100,12 +93,14 @@ class Scaling:
         """Return the targets that `transform` has turned into `values`, without any correction of predictions."""
         return self.inverse_transform(values)
 
-    done = transform  # deprecated
-    undone = inverse_transform  # deprecated
-
     def as_json(self) -> dict[str, Any]:
         """Return a JSON-serializable dict from which `from_json` restores the scaling exactly."""
-        content = {"scale": self.scale.tolist(), "shift": self.shift.tolist(), "span": self.span, "says": self.says}
+        content = {
+            "scale": self.scale.tolist(),
+            "shift": self.shift.tolist(),
+            "span": self.span,
+            "says": self.description,
+        }
         return content | ({"binary": self.binary} if self.binary else {}) | ({"ids": self.ids} if self.ids else {})
 
     @classmethod

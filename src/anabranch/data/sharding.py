@@ -216,16 +216,6 @@ def epoch_batches(n: int, epoch: int, rank: int, size: int, seed: int, batch_siz
     return list(torch.tensor_split(order, steps))
 
 
-def pass_batches(length: int, epoch: int, rank: int, seed: int, batch_size: int) -> list[Tensor]:
-    """Return one worker's shuffled batches for a full pass over its shard, as tensors of indices into the shard.
-
-    The shard has `length` examples, and each batch has at most `batch_size`.
-    Unlike in `epoch_batches`, the number of batches does not depend on the shards of other ranks.
-    """
-    order = _draw_epoch_order(length, epoch, rank, seed)
-    return list(torch.tensor_split(order, -(-length // batch_size)))
-
-
 def iter_joint_batches(
     n: int, epoch: int, size: int, seed: int, batch_size: int, start: int = 0, *, computed: bool
 ) -> Iterator[Tensor]:
@@ -346,7 +336,7 @@ def _parse_partition(partition: str) -> tuple[str, float]:
         number = 0
     if not 0 < number < math.inf:
         raise UsageError(
-            f"Invalid {flag('deal')} '{partition}'. Use {SHUFFLED}, sorted, sorted:K (such as sorted:2) or "
+            f"Invalid {flag('partition')} '{partition}'. Use {SHUFFLED}, sorted, sorted:K (such as sorted:2) or "
             "dirichlet:ALPHA (such as dirichlet:0.3)."
         )
     return kind, number

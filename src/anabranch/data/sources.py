@@ -7,14 +7,14 @@ from contextlib import contextmanager
 from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast, get_args
 from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
 
 from anabranch.data.adoption import read_like
-from anabranch.data.config import DataConfig, LogTarget
+from anabranch.data.config import DataConfig, Holdout, LogTarget, Upgrade
 from anabranch.data.dataset import Dataset
 from anabranch.data.division import DataSplits, FindIds, RawSplits, assemble, split_and_encode
 from anabranch.data.downloads import load_coursera_digits, mnist_folder
@@ -28,9 +28,6 @@ from anabranch.data.formats.catalogue import (
 from anabranch.data.formats.content import Content, Header, Schema
 from anabranch.data.formats.images.idx import read_idx_folder
 from anabranch.data.labels import Problem, weight_tensor
-from anabranch.data.legacy.arrays import SUFFIXES, read_legacy_arrays
-from anabranch.data.legacy.rules import CURRENT_RULES, STABLE_RULES, UNTYPED_RULES, Rules, translate_rules
-from anabranch.data.legacy.target_rows import note_table
 from anabranch.data.parts import from_arrays, from_content, widen_integers
 from anabranch.data.preparation import Preparation
 from anabranch.data.scaling import Binary, Scale
@@ -43,17 +40,15 @@ from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import with_default_modes
 
-T = TypeVar("T")
-
 _DEFAULT_PROBLEM = cast(Problem, DefaultStr("classification"))
 _RUN_FILES = "config.toml", "steps.jsonl"  # Every run directory contains these files.
 
-_UNTYPED_LOADERS: WeakKeyDictionary[Dataset, Callable[[], Dataset]] = WeakKeyDictionary()
-"""For each table that `load` has returned, a function that loads it again with the encoding of earlier releases.
+
+_LOADERS: WeakKeyDictionary[Dataset, Callable[..., Dataset]] = WeakKeyDictionary()
+"""For each result of `load`, a function that loads it again with some other arguments.
 
 A modified copy of the dataset has no entry, because loading it again would lose the modification.
 """
-
 
 LOAD = EntryPoint({"test_data": "test", "categorical": "categorical_columns", "numeric": "numeric_columns"})
 """The way in which messages name the arguments of `load`."""
@@ -73,7 +68,6 @@ def load(
     labels: str | None = None,
     target: str | None = None,
     header: Header | None = None,
-    rules: Rules = STABLE_RULES,
     dtype: torch.dtype = torch.float32,
     narrow: bool = False,
     problem: Problem | None = _DEFAULT_PROBLEM,
@@ -90,6 +84,8 @@ def load(
     generative: bool = False,
     mixed_units: bool = False,
     shared: Preparation | None = None,
+    holdout: Holdout = "content",
+    upgrade: Upgrade | None = None,
 ) -> Dataset:
     """Load a named dataset, a data file or a directory of images, and split and scale it for training.
 
@@ -106,10 +102,8 @@ def load(
             non-negative integer per example is still treated as a class index.
         labels: Name of the column or array that holds the labels. Default: detected.
         target: Column to predict, instead of `labels`. The table is then read as `fit("mlp", target=...)` reads it:
-            with the current rules, with robust scaling, and as a regression if the values suggest one.
+            with robust scaling, and as a regression if the values suggest one.
         header: Whether a text table has a header row. Default: detected.
-        rules: Version of the loading behavior. Without `target`, a table by default gets the inputs that release 0.2
-            gave it. 9 is the version of `train` and `fit`.
         dtype: Dtype of the scaled features. uint8 features are kept as uint8 and scaled per batch.
         narrow: Whether images with integers from 0 to 255 in a wider dtype are converted to uint8 to save memory.
             Otherwise they are divided by their maximum, like integer arrays passed from Python.
@@ -127,7 +121,10 @@ def load(
             skewed.
         generative: Whether the data are for a model of the features, such as a DBN, which keeps constant columns.
         mixed_units: Whether a table is encoded for an RBM whose visible units suit each column.
-        shared: The preparation of other data, which is applied instead of being fitted to these.
+        shared: The preparation of a stored run or of a job, which is applied instead of being fitted to these data.
+        holdout: How a table's test rows are chosen: by their "content", or by their positions, either "stratified" or
+            at "random".
+        upgrade: Callback that adapts the reading to a stored run.
 
     Raises:
         UsageError: The name is unknown, the path does not exist, or an option is invalid.
@@ -139,22 +136,12 @@ def load(
         >>> len(digits.train), len(digits.test), digits.classes, digits.image_shape
         (1438, 359, 10, (8, 8))
     """
-    passed = dict(locals())
-    arguments = dict(passed)
+    arguments = dict(locals())
     if target is not None:
         arguments |= _choose_target_defaults(target, arguments)
-    config = build_config(arguments)
-    load_with = partial(_load, name_or_path, test, narrow=narrow, find_ids=find_ids)
-    dataset = load_with(config)
-    if has_column_types(dataset) and test is None and not _name_typed_options(config):
-        _UNTYPED_LOADERS[dataset] = partial(load_with, build_config(arguments | {"rules": UNTYPED_RULES}))
-    if target is not None and rules is STABLE_RULES and test is None:
-        note_table(dataset, partial(_load_with_rules, passed))
+    dataset = _load(**arguments)
+    _LOADERS[dataset] = partial(_load, **arguments)
     return dataset
-
-
-def _load_with_rules(arguments: Mapping[str, Any], rules: Rules) -> Dataset:
-    return load(**{**arguments, "rules": rules})
 
 
 def _choose_target_defaults(target: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -162,23 +149,24 @@ def _choose_target_defaults(target: str, arguments: Mapping[str, Any]) -> dict[s
     if arguments["labels"] is not None:
         raise UsageError("target and labels both name the column to predict. Remove one of them.")
     chosen: dict[str, Any] = {"labels": target}
-    chosen["rules"] = CURRENT_RULES if arguments["rules"] is STABLE_RULES else arguments["rules"]
     if arguments["problem"] is _DEFAULT_PROBLEM and arguments["classes"] is None and not arguments["regression"]:
         chosen["problem"] = "auto"
     if arguments["scale"] == "auto" and not (arguments["generative"] or arguments["binarise"]):
-        chosen["scale"] = "robust" if translate_rules(chosen["rules"]).typed_columns else "standard"
+        chosen["scale"] = "robust"
     return chosen
 
 
-def _load(name: str, test: str | None, config: DataConfig, *, narrow: bool, find_ids: FindIds | None) -> Dataset:
-    with report_out_of_memory(name):
-        parts = read(name, config, test)
-        return assemble(name, parts if narrow else widen_integers(parts), config, find_ids=find_ids)
+def _load(name_or_path: str, **arguments: Any) -> Dataset:
+    config = build_config(arguments)
+    with report_out_of_memory(name_or_path):
+        parts = read(name_or_path, config, arguments["test"])
+        parts = parts if arguments["narrow"] else widen_integers(parts)
+        return assemble(name_or_path, parts, config, find_ids=arguments["find_ids"])
 
 
-def reload_untyped(data: T) -> T | Dataset:
-    """Load a table that `load` returned again, with the encoding of earlier releases. Return other data unchanged."""
-    return _UNTYPED_LOADERS[data]() if isinstance(data, Dataset) and data in _UNTYPED_LOADERS else data
+def find_loader(data: object) -> Callable[..., Dataset] | None:
+    """Return a function that repeats the call of `load` that has returned `data` with other keywords, or None."""
+    return _LOADERS.get(data) if isinstance(data, Dataset) else None
 
 
 def has_column_types(dataset: Dataset) -> bool:
@@ -195,7 +183,6 @@ def load_unscaled(
     validation_fraction: float = 0.0,
     labels: str | None = None,
     header: Header | None = None,
-    rules: Rules = STABLE_RULES,
     names: Sequence[str] | None = None,
     columns: Sequence[str] = (),
     label_column: str | None = None,
@@ -212,6 +199,8 @@ def load_unscaled(
     generative: bool = False,
     mixed_units: bool = False,
     dtype: torch.dtype = torch.float32,
+    holdout: Holdout = "content",
+    upgrade: Upgrade | None = None,
 ) -> DataSplits:
     """Load and split data like `load`, but leave the features unscaled.
 
@@ -223,9 +212,9 @@ def load_unscaled(
         UsageError: The name is unknown, the path does not exist, or an option is invalid.
         DataError: The data are corrupt or inconsistent, or a label is not in `names`.
     """
-    shared = known if known and known.is_shared and names is None and not columns else None  # the run's own data
+    shared = known if names is None and not columns else None  # the run's own data
     config = build_config(locals())
-    if shared is None:
+    if shared is None and (known or columns or names):
         encoding = known.encoding if known else () if columns else None
         schema = replace(config.schema, columns=tuple(columns), label_column=label_column, encoding=encoding)
         config = replace(config, schema=replace(schema, table=known.table if known else None), class_names=names)
@@ -236,11 +225,10 @@ def load_unscaled(
 def build_config(arguments: Mapping[str, Any]) -> DataConfig:
     """Build a `DataConfig` from the arguments of `load`, `load_unscaled` or `as_dataset`.
 
-    An argument sets the field of the same name. Those that name columns become the schema, and `rules` becomes the
-    behavior. All other arguments are left to the caller.
+    An argument sets the field of the same name. Those that name columns become the schema.
+    All other arguments are left to the caller.
     """
     options = {field.name: arguments[field.name] for field in fields(DataConfig) if field.name in arguments}
-    behavior = translate_rules(arguments["rules"])
     schema = Schema(
         encoding=None,
         ignored=tuple(arguments["ignore"]),
@@ -248,37 +236,34 @@ def build_config(arguments: Mapping[str, Any]) -> DataConfig:
         categorical=tuple(arguments["categorical_columns"]),
         numeric=tuple(arguments["numeric_columns"]),
         keep_constant=arguments["generative"],
-        spreadsheet_notation=behavior.spreadsheet_notation,
-        checked=behavior.checked_tables,
         problem="regression" if arguments.get("regression") else arguments["problem"],
-        keep_unlabeled=behavior.unlabeled_pretraining and arguments["generative"] and arguments.get("pool") is None,
+        keep_unlabeled=arguments["generative"] and arguments.get("pool") is None,
     )
     if isinstance(classes := options.get("classes"), Sequence):
         if isinstance(classes, str) or len(set(classes)) < max(2, len(classes)):
             raise UsageError(f"{flag('classes')} needs a number, or two or more different names, but got {classes}.")
         options |= {"classes": None, "declared_classes": tuple(map(str, classes))}
-    config = DataConfig(**options, schema=schema, behavior=behavior)
-    if not config.behavior.typed_columns and (names := _name_typed_options(config)):
-        raise UsageError(
-            f"{flag(names[0])} needs column types, which {flag('rules', arguments['rules'])} does not have. Remove one "
-            "of the two options, or start a new run."
-        )
+    config = DataConfig(**options, schema=schema)
+    if config.holdout not in get_args(Holdout):
+        raise unknown_name("holdout", config.holdout, get_args(Holdout))
     if config.shared:
         config = read_like(config, config.shared)
+    if arguments["upgrade"]:
+        config = arguments["upgrade"](config)
     return replace(config, schema=replace(config.schema, may_lack_classes=bool(config.declared_classes)))
-
-
-def _name_typed_options(config: DataConfig) -> list[str]:
-    """Return the names of the options in use that exist only for tables with column types."""
-    schema = config.schema
-    used = {"categorical": schema.categorical, "numeric": schema.numeric, "log_target": config.log_target == "yes"}
-    return [name for name, value in used.items() if value]
 
 
 def find_table_option(config: DataConfig) -> str | None:
     """Return the name of an option in use that applies only to tables, or None."""
-    names = (["ignore"] if config.schema.ignored else []) + (["sample_weight"] if config.schema.weights else [])
-    return next(iter(names + _name_typed_options(config)), None)
+    schema = config.schema
+    used = {
+        "ignore": schema.ignored,
+        "sample_weight": schema.weights,
+        "categorical": schema.categorical,
+        "numeric": schema.numeric,
+        "log_target": config.log_target == "yes",
+    }
+    return next((name for name, value in used.items() if value), None)
 
 
 @contextmanager
@@ -310,8 +295,6 @@ def read(name_or_path: str, config: DataConfig, test: str | None = None, weights
             f"A separate test set cannot be combined with the built-in dataset {name}, which provides its own. Pass "
             "two paths, or remove the test set."
         )
-    if test is not None and not config.behavior.typed_columns:
-        raise UsageError(f"A separate test file needs {flag('rules', CURRENT_RULES)}. Remove it, or start a new run.")
     if name_or_path in SOURCES:
         return _read_named(name_or_path, config)
     return _read_path(
@@ -332,25 +315,17 @@ def _read_named(name: str, config: DataConfig) -> RawSplits:
 
 
 def _read_path(path: Path, config: DataConfig, test: Path | None, weights: object) -> RawSplits:
-    behavior, suffix = config.behavior, path.suffix.lower()
-    if behavior.fixed_array_names and suffix in SUFFIXES:
-        return read_legacy_arrays(path, regression=config.regression)
-    content = read_content(path, config.labels, config.schema, header=config.header, behavior=behavior)
+    if config.read_file:
+        return cast(RawSplits, config.read_file(path, config))
+    content = read_content(path, config.labels, config.schema, header=config.header)
     if weights is not None and content.table is not None:
         content = _with_weights(content, weights)
     if test is not None:
         content = add_test_file(content, path, test, config)
     for message in content.notes:
         notice(message)
-    if behavior.raw_labels:
-        if content.words is not None:
-            raise UsageError(
-                f"{path} has categorical or missing values, but {flag('rules')} 1 selects the data loading of release "
-                "0.1.0, which does not support them. Remove that option."
-            )
-        return from_arrays(content.x, content.y, content.x_test, content.y_test, str(path))
     # Only MATLAB counts from 1. In all other files the labels are the output indices of a user's module.
-    own_numbers = config.own_module and suffix != ".mat"
+    own_numbers = config.own_module and path.suffix.lower() != ".mat"
     return from_content(content, str(path), config, keep_features=config.own_module, own_numbers=own_numbers)
 
 
@@ -413,7 +388,7 @@ def _digits_table() -> Array:
 def _convert_named(content: Content, name: str) -> RawSplits:
     """Convert the arrays of a built-in dataset, such as MNIST, to training and test examples.
 
-    In every release, their features are scaled according to their dtype.
+    Their features are scaled according to their dtype.
     """
     return from_arrays(content.x, content.y, content.x_test, content.y_test, name)
 

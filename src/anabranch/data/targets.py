@@ -19,7 +19,7 @@ _MIN_SKEWNESS = 1.0
 _MIN_ROWS, _MAX_ROWS, _FOLDS = 50, 5000, 5
 # The logarithm must clearly lower the absolute error. The squared error depends on a few rows, so it is only a veto.
 # With its correction, it must only hurt neither.
-_MAX_ERROR_RATIOS, _CHECKED_ERROR_RATIOS = (0.9, 1.25), (1.0, 1.0)
+_MAX_ERROR_RATIOS, _CORRECTED_ERROR_RATIOS = (0.9, 1.25), (1.0, 1.0)
 _MIN_EFFECTIVE_ROWS = 10
 _MAX_CODED_VALUES, _MAX_TREE_INPUTS, _MAX_CLASSES = 1 << 22, 100, 20
 
@@ -61,9 +61,6 @@ class LogScaling(Scaling):
         inner = logs.maximum(self.low.log()).minimum(self.high.log())
         return inner.exp() * (1 + logs - inner) - self.offset
 
-    done = transform  # deprecated
-    undone = inverse_transform  # deprecated
-
     def as_json(self) -> dict[str, Any]:
         """Return a JSON-serializable dict from which `read_target_scaling` restores the scaling exactly."""
         names = "offset", "low", "high", *(["correction"] if self.correction is not None else [])
@@ -78,14 +75,21 @@ def read_target_scaling(content: dict[str, Any]) -> Scaling:
     offset, low, high = (torch.tensor(content["log"][name], dtype=torch.float64) for name in ("offset", "low", "high"))
     correction = torch.tensor(x, dtype=torch.float64) if (x := content["log"].get("correction")) else None
     return LogScaling(
-        plain.scale, plain.shift, plain.span, plain.says, offset=offset, low=low, high=high, correction=correction
+        plain.scale,
+        plain.shift,
+        plain.span,
+        plain.description,
+        offset=offset,
+        low=low,
+        high=high,
+        correction=correction,
     )
 
 
-def fit_target_scaling(train: Examples, log_target: LogTarget, *, checked: bool = False) -> Scaling:
+def fit_target_scaling(train: Examples, log_target: LogTarget, *, is_encoded: bool = False) -> Scaling:
     """Fit a standardization to the targets of `train`, or to their logarithms.
 
-    For "auto", the features of `train` must be encoded, because they take part in the decision. With `checked`,
+    For "auto", the features of `train` must be encoded, because they take part in the decision. With `is_encoded`,
     predictions are corrected for the logarithm, unless a few extreme targets leave their mean unknown.
 
     Raises:
@@ -95,25 +99,25 @@ def fit_target_scaling(train: Examples, log_target: LogTarget, *, checked: bool 
     assert targets is not None
     plain, smallest = fit("standard", Examples(targets)), float(targets.min())
     values = targets.double()
-    checked = checked and bool((values.sum(0) ** 2 >= _MIN_EFFECTIVE_ROWS * values.square().sum(0)).all())
+    has_mean = is_encoded and bool((values.sum(0) ** 2 >= _MIN_EFFECTIVE_ROWS * values.square().sum(0)).all())
     if log_target == "yes":
         if smallest < 0:
             raise DataError(
                 f"Cannot use {flag('log_target', 'yes')}, because the smallest target is {smallest:g}. Remove the "
                 "option, or make the targets non-negative."
             )
-        return _correct(_fit_logarithm(targets, plain), train) if checked else _fit_logarithm(targets, plain)
+        return _correct(_fit_logarithm(targets, plain), train) if has_mean else _fit_logarithm(targets, plain)
     if log_target == "no" or smallest <= 0 or len(train) < _MIN_ROWS:
         return plain
     if not bool((plain.transform(targets).pow(3).mean(0) > _MIN_SKEWNESS).all()):
         return plain
     logarithm = _fit_logarithm(targets, plain)
     x, y = _take_sample(train)
-    log_error, plain_error = (_cross_validate(x, y, scaling, checked=checked) for scaling in (logarithm, plain))
-    limits = torch.tensor(_CHECKED_ERROR_RATIOS if checked else _MAX_ERROR_RATIOS)[:, None]
+    log_error, plain_error = (_cross_validate(x, y, scaling, corrects=has_mean) for scaling in (logarithm, plain))
+    limits = torch.tensor(_CORRECTED_ERROR_RATIOS if has_mean else _MAX_ERROR_RATIOS)[:, None]
     if not bool((log_error < limits * plain_error).all()):
         return plain
-    return _correct(logarithm, train) if checked else logarithm
+    return _correct(logarithm, train) if has_mean else logarithm
 
 
 def estimate_errors(train: Examples, scaling: Scaling | None) -> Tensor:
@@ -121,7 +125,7 @@ def estimate_errors(train: Examples, scaling: Scaling | None) -> Tensor:
     x, y = _take_sample(train)
     if scaling is None:
         y, scaling = (y[:, None] == torch.unique(y)[:_MAX_CLASSES]).double(), affine(1.0)
-    return _cross_validate(x, y, scaling, checked=True).mean(1)
+    return _cross_validate(x, y, scaling, corrects=True).mean(1)
 
 
 def _take_sample(train: Examples) -> tuple[Tensor, Tensor]:
@@ -169,12 +173,12 @@ def _fit_logarithm(targets: Tensor, plain: Scaling) -> LogScaling:
     offset = smallest_positive.where(targets.amin(0) == 0, 0.0)
     values = targets + offset
     scaling = replace(fit("standard", Examples(values.log())), span=plain.span)
-    says = "logarithms scaled to mean 0 and variance 1"
+    description = "logarithms scaled to mean 0 and variance 1"
     low, high = values.amin(0) / _LOWER_MARGIN, values.amax(0)
-    return LogScaling(scaling.scale, scaling.shift, scaling.span, says, offset=offset, low=low, high=high)
+    return LogScaling(scaling.scale, scaling.shift, scaling.span, description, offset=offset, low=low, high=high)
 
 
-def _cross_validate(x: Tensor, targets: Tensor, scaling: Scaling, *, checked: bool) -> Tensor:
+def _cross_validate(x: Tensor, targets: Tensor, scaling: Scaling, *, corrects: bool) -> Tensor:
     """Return the absolute and squared error of a ridge regression, in original units, [2, outputs].
 
     A linear model is a cheap stand-in for the network. It gains from the logarithm if the effects multiply.
@@ -183,7 +187,7 @@ def _cross_validate(x: Tensor, targets: Tensor, scaling: Scaling, *, checked: bo
 
     predicted = _predict_held_out(Ridge(), x, scaled := scaling.transform(targets))
     if isinstance(scaling, LogScaling):
-        scaling = replace(scaling, correction=_smear((scaled - predicted) / scaling.scale) if checked else None)
+        scaling = replace(scaling, correction=_smear((scaled - predicted) / scaling.scale) if corrects else None)
     # Otherwise one row with extreme features would decide against the logarithm.
     bounded = scaling.inverse_transform(predicted).clamp(*targets.aminmax(dim=0))
     return torch.stack([(bounded - targets).abs().mean(0), (bounded - targets).square().mean(0)])

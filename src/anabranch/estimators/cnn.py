@@ -6,7 +6,7 @@ import torch
 from sklearn.utils.validation import check_is_fitted
 from torch import Tensor, nn
 
-from anabranch.comm.launchers import World
+from anabranch.comm.launchers import BackendName
 from anabranch.data import Examples
 from anabranch.data.augmentation.rows import AugmentedExamples, check_translation_range
 from anabranch.data.examples import Rows
@@ -94,10 +94,8 @@ class CNNClassifier(NetworkClassifier):
         defaults: How to choose the hyperparameters that you do not set. "suited" adapts them to the solver, strategy,
             number of workers and data. "plain" uses fixed values. "auto" or None means "suited" unless you set the
             learning rate. Estimators saved before this parameter existed load with "plain".
-        steps: Deprecated name of `defaults`.
         backend: Communication backend. With "mpi", "torch" or "auto", all launched processes train one model together,
             and each must call `fit`. With None or "simulated", this process trains alone.
-        world: Deprecated name of `backend`.
         partitioned: Whether each process passes its own partition of the data to `fit`, instead of the full dataset. If
             `backend` is None, this implies `backend="auto"`.
         class_weight: Weights of the classes in the loss: a dict from label to weight, "balanced" for weights inversely
@@ -166,12 +164,10 @@ class CNNClassifier(NetworkClassifier):
         validation_fraction: float = 0.1,
         n_iter_no_change: float | None = None,
         device: Device = "cpu",
-        steps: DefaultsMode = "auto",
-        world: World | None = None,
         partitioned: bool = False,
         class_weight: ClassWeight = None,
-        defaults: DefaultsMode | None = None,
-        backend: World | None = None,
+        defaults: DefaultsMode = "auto",
+        backend: BackendName | None = None,
     ) -> None:
         self.layers = layers
         self.image_shape = image_shape
@@ -196,8 +192,6 @@ class CNNClassifier(NetworkClassifier):
         self.validation_fraction = validation_fraction
         self.n_iter_no_change = n_iter_no_change
         self.device = device
-        self.steps = steps
-        self.world = world
         self.defaults = defaults
         self.backend = backend
         self.partitioned = partitioned

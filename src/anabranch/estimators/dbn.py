@@ -8,7 +8,7 @@ from typing import Any, Literal
 import numpy as np
 from torch import nn
 
-from anabranch.comm.launchers import World
+from anabranch.comm.launchers import BackendName
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError
 from anabranch.estimators.inputs import warn_if_unscaled
@@ -111,14 +111,11 @@ class DBNClassifier(LayeredClassifier):
             always stored on the CPU.
         matmul: Matrix multiplication backend on the CPU: "auto", "plain", "tiled", "torch", "onednn" or "openblas".
             None means "auto", which is "plain" for small runs and otherwise the fastest on this machine.
-        products: Deprecated name of `matmul`.
         defaults: How to choose the hyperparameters that you do not set. "suited" adapts them to the solver, strategy,
             number of workers and data. "plain" uses fixed values. "auto" or None means "suited" unless you set the
             learning rate. Estimators saved before this parameter existed load with "plain".
-        steps: Deprecated name of `defaults`.
         backend: Communication backend. With "mpi", "torch" or "auto", all launched processes train one model together,
             and each must call `fit`. With None or "simulated", this process trains alone.
-        world: Deprecated name of `backend`.
         partitioned: Whether each process passes its own partition of the data to `fit`, instead of the full dataset. If
             `backend` is None, this implies `backend="auto"`.
         class_weight: Weights of the classes in the loss: a dict from label to weight, "balanced" for weights inversely
@@ -192,14 +189,11 @@ class DBNClassifier(LayeredClassifier):
         validation_fraction: float = 0.1,
         n_iter_no_change: float | None = None,
         device: Device = "cpu",
-        products: str = "auto",
-        steps: DefaultsMode = "auto",
-        world: World | None = None,
         partitioned: bool = False,
         class_weight: ClassWeight = None,
-        matmul: str | None = None,
-        defaults: DefaultsMode | None = None,
-        backend: World | None = None,
+        matmul: str = "auto",
+        defaults: DefaultsMode = "auto",
+        backend: BackendName | None = None,
     ) -> None:
         self.hidden_layer_sizes = hidden_layer_sizes
         self.pretrain_iter = pretrain_iter
@@ -229,9 +223,6 @@ class DBNClassifier(LayeredClassifier):
         self.validation_fraction = validation_fraction
         self.n_iter_no_change = n_iter_no_change
         self.device = device
-        self.products = products
-        self.steps = steps
-        self.world = world
         self.matmul = matmul
         self.defaults = defaults
         self.backend = backend
@@ -254,7 +245,7 @@ class DBNClassifier(LayeredClassifier):
             corruption=get_float_parameter(self, "corruption", below=1),
             gibbs_steps=get_int_parameter(self, "gibbs_steps", 1),
             persistent=bool(self.persistent),
-            steps=get_choice_parameter(self, "steps", DefaultsMode),
+            defaults=get_choice_parameter(self, "defaults", DefaultsMode),
             seed=random_state_to_seed(self.random_state),
             dtype=resolve_estimator_precision(self.dtype, x.dtype),
         )

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from anabranch.comm.launchers import World
+from anabranch.comm.launchers import BackendName
 from anabranch.data.examples import Rows
 from anabranch.errors import UsageError
 from anabranch.estimators.classifier import NetworkClassifier
@@ -127,14 +127,11 @@ class BaseMLP(LayeredEstimator):
         power_t: float = 0.5,
         max_fun: int = 15000,
         device: Device = "cpu",
-        products: str = "auto",
-        steps: DefaultsMode = "auto",
-        world: World | None = None,
         partitioned: bool = False,
         class_weight: ClassWeight = None,
-        matmul: str | None = None,
-        defaults: DefaultsMode | None = None,
-        backend: World | None = None,
+        matmul: str = "auto",
+        defaults: DefaultsMode = "auto",
+        backend: BackendName | None = None,
     ) -> None:
         self.hidden_layer_sizes = hidden_layer_sizes
         self.activation = activation
@@ -164,9 +161,6 @@ class BaseMLP(LayeredEstimator):
         self.power_t = power_t
         self.max_fun = max_fun
         self.device = device
-        self.products = products
-        self.steps = steps
-        self.world = world
         self.matmul = matmul
         self.defaults = defaults
         self.backend = backend
@@ -253,14 +247,11 @@ class MLPClassifier(LayeredClassifier, BaseMLP):
             always stored on the CPU.
         matmul: Matrix multiplication backend on the CPU: "auto", "plain", "tiled", "torch", "onednn" or "openblas".
             None means "auto", which is "plain" for small runs and otherwise the fastest on this machine.
-        products: Deprecated name of `matmul`.
         defaults: How to choose the hyperparameters that you do not set. "suited" adapts them to the solver, strategy,
             number of workers and data. "plain" uses fixed values. "auto" or None means "suited" unless you set the
             learning rate. Estimators saved before this parameter existed load with "plain".
-        steps: Deprecated name of `defaults`.
         backend: Communication backend. With "mpi", "torch" or "auto", all launched processes train one model together,
             and each must call `fit`. With None or "simulated", this process trains alone.
-        world: Deprecated name of `backend`.
         partitioned: Whether each process passes its own partition of the data to `fit`, instead of the full dataset. If
             `backend` is None, this implies `backend="auto"`.
         class_weight: Weights of the classes in the loss: a dict from label to weight, "balanced" for weights inversely

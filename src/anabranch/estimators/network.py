@@ -14,7 +14,7 @@ from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted, validate_data
 from torch import Tensor, nn
 
-from anabranch.comm.launchers import World
+from anabranch.comm.launchers import BackendName
 from anabranch.data.examples import Rows
 from anabranch.data.labels import weight_tensor
 from anabranch.errors import UsageError
@@ -37,7 +37,6 @@ from anabranch.estimators.parameters import (
     get_float_parameter,
     get_int_parameter,
     get_optional_float_parameter,
-    get_parameter,
     get_rate_parameter_name,
     get_schedule,
     get_strategy_name,
@@ -98,11 +97,11 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
     tol: float | None
     strategy: str | Strategy
     workers: int
-    world: World | None = None
+    backend: BackendName | None = None
     partitioned: bool = False
     dtype: Arithmetic
     device: Device
-    products: str = "auto"
+    matmul: str = "auto"
     verbose: int
     random_state: RandomState
     warm_start: bool
@@ -235,9 +234,7 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
             options, examples, offset=fmean(workers.all_gather_object(offset)) if workers.sizes else offset
         )
         warn_of_excess_workers(examples, config.parallel.workers, find(config.parallel.strategy))
-        config = config.with_options(
-            device=get_choice_parameter(self, "device", Device), products=str(get_parameter(self, "products"))
-        )
+        config = config.with_options(device=get_choice_parameter(self, "device", Device), matmul=str(self.matmul))
         with printing_status(print if self.verbose else None):
             return resolve_device(config)
 

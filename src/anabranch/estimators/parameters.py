@@ -24,8 +24,8 @@ from anabranch.strategies.registry.catalogue import name_of
 from anabranch.strategies.registry.declaration import capabilities_of, check_declared_ranges, rule_of
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import DefaultsMode, TrainingOptions
-from anabranch.utils.fields import DefaultFloat, to_stored_options
-from anabranch.utils.option_names import STRATEGY_ALIASES, to_standard_name
+from anabranch.utils.fields import DefaultFloat
+from anabranch.utils.option_names import STRATEGY_ALIASES
 
 Arithmetic = Literal["input", Precision]
 """An estimator's `dtype`. "input" means float32 if X is float32, and otherwise float64."""
@@ -57,21 +57,11 @@ def get_optional_float_parameter(estimator: Any, name: str, below: float = inf) 
     return None if getattr(estimator, name) is None else get_float_parameter(estimator, name, below=below)
 
 
-def get_parameter(estimator: Any, name: str) -> Any:
-    """Return the value of an estimator parameter that may have two names, such as `backend` and its alias `world`.
-
-    `name` is the stored name, and the alias is the standard name.
-    """
-    standard = to_standard_name(name)
-    options = {name: getattr(estimator, name), standard: getattr(estimator, standard, None)}
-    return to_stored_options(options, {name: "auto"})[name]
-
-
 def get_choice_parameter(estimator: Any, name: str, kind: Any) -> Any:
     """Return the estimator's parameter `name`, after checking that it is a value of the `Literal` type `kind`."""
-    value, known = get_parameter(estimator, name), get_args(kind)
+    value, known = getattr(estimator, name), get_args(kind)
     if value not in known:
-        raise unknown_name(to_standard_name(name), str(value), known)
+        raise unknown_name(name, str(value), known)
     return value
 
 
@@ -328,7 +318,7 @@ def make_training_options(
         penalty=get_float_parameter(estimator, "alpha"),
         stop="epochs" if tolerance is None else "convergence",
         tolerance=tolerance or 0.0,
-        steps=get_choice_parameter(estimator, "steps", DefaultsMode),
+        defaults=get_choice_parameter(estimator, "defaults", DefaultsMode),
         seed=random_state_to_seed(estimator.random_state),
         dtype=resolve_estimator_precision(estimator.dtype, x.dtype),
     )

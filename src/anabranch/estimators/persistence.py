@@ -19,6 +19,8 @@ from torch import Tensor
 from anabranch import __version__
 from anabranch.errors import AnabranchError, StorageError
 from anabranch.kernels import Array
+from anabranch.migrations.estimators import upgrade_estimator
+from anabranch.migrations.options import upgrade_strategy_fields
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies import CATALOGUE, Hosting, TaskState
 from anabranch.utils.files import check_local_path, write_bytes
@@ -32,7 +34,6 @@ _CLASSES: dict[str, type] = {
     for kind in (Rule, Hosting, TaskState, *(type(entry.make(DEFAULT_RULE)) for entry in CATALOGUE.values()))
 }
 ESTIMATORS: dict[str, type] = {}  # Estimator classes by name. Each is registered when it is defined.
-_OLD_BEHAVIOR = {"steps": "plain"}  # New parameters whose default would change how an old estimator trains.
 _FLOATS = ("float32", "float64")
 _JSON_SCALARS = (bool, int, float, str, type(None))
 
@@ -130,38 +131,24 @@ def unpack(packed: Json, tensors: Mapping[str, Tensor]) -> Any:
             return rng
     values = {key: unpack(item, tensors) for key, item in payload.items()}
     if kind in _CLASSES:
-        return _CLASSES[kind](**values)
+        return _CLASSES[kind](**upgrade_strategy_fields(values))
     estimator = ESTIMATORS[kind]()
-    vars(estimator).update(upgrade_state(type(estimator), values))
+    vars(estimator).update(_upgrade(type(estimator), values))
     return estimator
 
 
-def upgrade_state(cls: type, state: Mapping[str, Any]) -> dict[str, Any]:
-    """Fill in the attributes that are missing from an estimator saved or pickled by an older version.
-
-    Parameters added since then get the values that keep its behavior. For a user's subclass, these are the parameters
-    of the built-in estimator that it extends.
-    """
+def _upgrade(cls: type, state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the stored `state` of an estimator in today's form. A user's subclass counts as the class it extends."""
     built_in = next(base for base in cls.__mro__ if base.__module__.startswith(f"{__package__}."))
     parameters = inspect.signature(built_in).parameters
-    added = {name: _OLD_BEHAVIOR.get(name, parameter.default) for name, parameter in parameters.items()}
-    if "loss_curve_" in state:  # Release 0.1.0 had only softmax classifiers, and lacked these fitted attributes.
-        added |= {
-            "n_layers_": len(state["coefs_"]) + 1,
-            "n_outputs_": len(state["intercepts_"][-1]),
-            "out_activation_": "softmax",
-            "best_loss_": min(state["loss_curve_"], default=None),
-            "validation_scores_": None,
-            "best_validation_score_": None,
-        }
-    return added | dict(state)
+    return upgrade_estimator(state, {name: parameter.default for name, parameter in parameters.items()})
 
 
-FORMAT = 1
+FORMAT = 2
 _KEY = "anabranch"  # Key of the JSON data in the safetensors metadata.
 
 
-class Kept:
+class SaveLoadMixin:
     """A mixin that adds `save` and `load` to an estimator."""
 
     def __init_subclass__(cls) -> None:
@@ -169,7 +156,7 @@ class Kept:
         ESTIMATORS[cls.__name__] = cls
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        super().__setstate__(upgrade_state(type(self), state))  # type: ignore[misc]  # scikit-learn's BaseEstimator
+        super().__setstate__(_upgrade(type(self), state))  # type: ignore[misc]  # scikit-learn's BaseEstimator
 
     @with_default_modes
     def save(self, path: str | os.PathLike[str]) -> None:
@@ -216,15 +203,12 @@ class Kept:
         return estimator
 
 
-SaveLoadMixin = Kept  # the class keeps its deprecated name, which is public as the base of released classes
-
-
 def _check_metadata(metadata: Any, cls: type, path: str | os.PathLike[str]) -> None:
     """Raise `ValueError` if a saved estimator file has an unsupported format or was not saved by the class `cls`."""
     has_keys = isinstance(metadata, dict) and {"format", "version", "estimator"} <= metadata.keys()
     if not has_keys or not isinstance(metadata["estimator"], dict):
         raise ValueError(f"{path} does not contain an estimator. Pass a file written by {cls.__name__}.save.")
-    if metadata["format"] != FORMAT:
+    if metadata["format"] not in range(1, FORMAT + 1):
         raise ValueError(
             f"{path} was saved by Anabranch {metadata['version']} in a format that this version cannot read. Upgrade "
             "Anabranch."

@@ -13,7 +13,7 @@ from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted, validate_data
 from torch import Tensor
 
-from anabranch.comm.launchers import World
+from anabranch.comm.launchers import BackendName
 from anabranch.errors import UsageError
 from anabranch.estimators.boltzmann import RBMLearner
 from anabranch.estimators.inputs import CHUNK, Matrix, as_tensor, warn_if_unscaled, wrap_rows
@@ -26,7 +26,6 @@ from anabranch.estimators.parameters import (
     get_choice_parameter,
     get_float_parameter,
     get_int_parameter,
-    get_parameter,
     get_strategy_name,
     random_state_to_seed,
     resolve_estimator_precision,
@@ -96,10 +95,8 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
             always stored on the CPU.
         matmul: Matrix multiplication backend on the CPU: "auto", "plain", "tiled", "torch", "onednn" or "openblas".
             None means "auto", which is "plain" for small runs and otherwise the fastest on this machine.
-        products: Deprecated name of `matmul`.
         backend: Communication backend. With "mpi", "torch" or "auto", all launched processes train one model together,
             and each must call `fit`. With None or "simulated", this process trains alone.
-        world: Deprecated name of `backend`.
         partitioned: Whether each process passes its own partition of the data to `fit`, instead of the full dataset. If
             `backend` is None, this implies `backend="auto"`.
         centred: Whether `fit` centers all units at their means, which improves the likelihood.
@@ -124,13 +121,11 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
         (4, 2)
     """
 
-    world: World | None = None
     partitioned: bool = False
     centred: bool = False
     temperatures: int = 1
     bias_start: BiasStart = "zero"
     _velocity: Array | None = None  # Momentum buffer, preserved between calls to `partial_fit`.
-    products = "auto"
 
     def __init__(
         self,
@@ -150,14 +145,12 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
         strategy: str | Strategy = "averaging",
         workers: int = 1,
         device: Device = "cpu",
-        products: str = "auto",
-        world: World | None = None,
         partitioned: bool = False,
         centred: bool = False,
         temperatures: int = 1,
         bias_start: BiasStart = "zero",
-        matmul: str | None = None,
-        backend: World | None = None,
+        matmul: str = "auto",
+        backend: BackendName | None = None,
     ) -> None:
         self.n_components = n_components
         self.learning_rate = learning_rate
@@ -174,8 +167,6 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
         self.strategy = strategy
         self.workers = workers
         self.device = device
-        self.products = products
-        self.world = world
         self.matmul = matmul
         self.backend = backend
         self.partitioned = partitioned
@@ -234,7 +225,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
                 else [self.components_.dtype]
             )
             x = self._validate_inputs(X, dtypes, reset=first)
-            if self.partitioned or get_parameter(self, "world") not in (None, *SINGLE_PROCESS_BACKENDS):
+            if self.partitioned or self.backend not in (None, *SINGLE_PROCESS_BACKENDS):
                 raise UsageError(
                     "partial_fit runs on a single worker. Remove the `backend` and `partitioned` parameters, "
                     "or call fit() instead."
@@ -398,7 +389,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
         options = TrainingOptions(
             dtype=resolve_estimator_precision(self.dtype, dtype), device=get_choice_parameter(self, "device", Device)
         )
-        config = Config(training=options).with_options(products=str(get_parameter(self, "products")))
+        config = Config(training=options).with_options(matmul=str(self.matmul))
         with printing_status(print if self.verbose else None):
             config = resolve_device(config)
         centred, temperatures = bool(self.centred), get_int_parameter(self, "temperatures", 1)

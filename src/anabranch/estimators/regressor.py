@@ -74,14 +74,11 @@ class MLPRegressor(RegressorMixin, BaseMLP):
             always stored on the CPU.
         matmul: Matrix multiplication backend on the CPU: "auto", "plain", "tiled", "torch", "onednn" or "openblas".
             None means "auto", which is "plain" for small runs and otherwise the fastest on this machine.
-        products: Deprecated name of `matmul`.
         defaults: How to choose the hyperparameters that you do not set. "suited" adapts them to the solver, strategy,
             number of workers and data. "plain" uses fixed values. "auto" or None means "suited" unless you set the
             learning rate. Estimators saved before this parameter existed load with "plain".
-        steps: Deprecated name of `defaults`.
         backend: Communication backend. With "mpi", "torch" or "auto", all launched processes train one model together,
             and each must call `fit`. With None or "simulated", this process trains alone.
-        world: Deprecated name of `backend`.
         partitioned: Whether each process passes its own partition of the data to `fit`, instead of the full dataset. If
             `backend` is None, this implies `backend="auto"`.
         class_weight: Must be None. To weight examples, pass `sample_weight` to `fit`.

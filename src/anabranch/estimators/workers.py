@@ -10,17 +10,17 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator, Feature
-from anabranch.comm.launchers import World, check_ranks_launched, is_standalone
+from anabranch.comm.launchers import BackendName, check_ranks_launched, is_standalone
 from anabranch.comm.multiplexed import get_process_ranks
 from anabranch.comm.processes import PROCESS_BACKENDS, open_session
 from anabranch.comm.tensors import all_gather_object, broadcast_tensors
 from anabranch.data import Examples
 from anabranch.data.examples import Rows
+from anabranch.data.fingerprint import ROWS, Fingerprint, compute_fingerprint
 from anabranch.data.sharding import materialize
-from anabranch.data.sketch import ROWS, Fingerprint, compute_fingerprint
 from anabranch.errors import DataError, UsageError
 from anabranch.estimators.inputs import wrap_rows
-from anabranch.estimators.parameters import RandomState, get_int_parameter, get_parameter, random_state_to_seed
+from anabranch.estimators.parameters import RandomState, get_int_parameter, random_state_to_seed
 from anabranch.strategies import Shard, Strategy
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.training.config.schema import Config, ParallelOptions
@@ -36,6 +36,7 @@ from anabranch.utils.launch_info import (
     is_in_mpi_pool,
 )
 from anabranch.utils.notices import notice
+from anabranch.utils.option_names import resolve_alias
 
 R = TypeVar("R")
 
@@ -165,18 +166,18 @@ def open_workers(estimator: Any) -> Iterator[Workers]:
     wait.
     """
     count, shuffle = get_int_parameter(estimator, "workers", 1), bool(estimator.shuffle)
-    backend = get_parameter(estimator, "world")
-    world: World = backend or ("auto" if estimator.partitioned else "simulated")
-    check_ranks_launched(world, count)
+    backend = resolve_alias("backend", estimator.backend)
+    requested: BackendName = backend or ("auto" if estimator.partitioned else "simulated")
+    check_ranks_launched(requested, count)
     processes = count_process_group_ranks() or count_torchrun_ranks() or count_mpi_ranks()
     if processes > 1 and not (backend or estimator.partitioned or is_in_mpi_pool()):
         notice(
             f"This process is one of {processes}, but trains its {type(estimator).__name__} alone. Set "
             "backend='auto' to train one model together, or backend='simulated' to silence this warning."
         )
-    with using_device(estimator.device), ignoring_launcher(is_standalone(world)):
-        parallel = resolve_backend(Config(parallel=ParallelOptions(world=world, workers=count))).parallel
-        with open_session(parallel.world) if parallel.world in PROCESS_BACKENDS else nullcontext() as comm:
+    with using_device(estimator.device), ignoring_launcher(is_standalone(requested)):
+        parallel = resolve_backend(Config(parallel=ParallelOptions(backend=requested, workers=count))).parallel
+        with open_session(parallel.backend) if parallel.backend in PROCESS_BACKENDS else nullcontext() as comm:
             workers = Workers(parallel.workers, shuffle, count_process_cores(comm), comm)
             if comm:
                 _check_same_parameters(estimator, workers)

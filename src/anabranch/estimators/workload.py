@@ -88,10 +88,10 @@ class EstimatorWorkload(ABC):
     def __init__(
         self, workers: Workers, numerics: Numerics, model: nn.Module, rows: Rows, batch: int, seed: int
     ) -> None:
-        products = resolve_matmul(numerics, model, workers.count_examples(len(rows)), batch).products
-        if workers.comm and numerics.products == "auto":
-            products = broadcast_matmul_choice(workers.comm, products)
-        self.workers, self.numerics = workers, replace(numerics, products=products)
+        matmul = resolve_matmul(numerics, model, workers.count_examples(len(rows)), batch).matmul
+        if workers.comm and numerics.matmul == "auto":
+            matmul = broadcast_matmul_choice(workers.comm, matmul)
+        self.workers, self.numerics = workers, replace(numerics, matmul=matmul)
         self.ranks, self.threads = workers.count, 1 if workers.is_multiplexed else workers.choose_threads(model, batch)
         self.memories: dict[int, MemoryCheckpoints] = {}
         self._rows, self._seed = place_on_device(rows, numerics.device), seed

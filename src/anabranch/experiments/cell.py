@@ -12,6 +12,7 @@ from typing import Any, get_args
 from anabranch.errors import AnabranchError, DivergedError, Interrupted, UsageError
 from anabranch.experiments.failure import has_failed_with
 from anabranch.experiments.process import MODULE, CellProcess
+from anabranch.migrations.options import upgrade_arguments
 from anabranch.objectives import Precision
 from anabranch.training.resume import load_run_config
 from anabranch.training.run_directory import RunDirectory, SweepDirectory, read_json, unreadable_error
@@ -94,7 +95,7 @@ def load_outcome(cell: Cell, folder: Path) -> Outcome | None:
     content = _read_result(cell, folder)
     if content is None:
         return None
-    if content.pop("arguments") != list(cell.arguments):
+    if upgrade_arguments(content.pop("arguments")) != upgrade_arguments(cell.arguments):
         cell_directory = folder / cell.name
         raise UsageError(
             f"{cell_directory} holds a run of a different experiment. Use another --out, or delete that directory."
@@ -206,4 +207,4 @@ def _read_outcome(path: Path, seconds: float) -> Outcome:
 
 
 def _count_test_examples(runs: Sequence[RunDirectory]) -> int | None:
-    return next((note.sketch.test_examples for run in runs if (note := run.read_data_record())), None)
+    return next((note.fingerprint.test_examples for run in runs if (note := run.read_data_record())), None)

@@ -20,7 +20,7 @@ from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.launch import find_mpirun, mpirun_command
 from anabranch.utils.status import logger
 
-PLAIN_DEFAULTS = ("--steps", "plain")
+PLAIN_DEFAULTS = ("--defaults", "plain")
 """Arguments added to each run of a paper. The published results were obtained with the plain defaults."""
 
 
@@ -93,16 +93,16 @@ class Paper(Protocol):
 BackendChoice = Literal["auto", "simulated", "mpi"]
 
 
-def get_mpi_skip_reason(world: BackendChoice) -> str:
+def get_mpi_skip_reason(backend: BackendChoice) -> str:
     """Return why the wall-clock MPI runs will be skipped, or an empty string if they will run."""
-    if world == "simulated":
+    if backend == "simulated":
         return "--backend simulated"
-    if world == "auto" and count_usable_cores() < 2:
+    if backend == "auto" and count_usable_cores() < 2:
         return "timing two workers needs at least two cores"
     try:
         check_mpi_launch()
     except UsageError as error:
-        if world == "mpi":
+        if backend == "mpi":
             raise
         return str(error).rstrip(".")
     return ""

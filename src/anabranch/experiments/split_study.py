@@ -12,7 +12,7 @@ from anabranch.api.report.output import are_reports_enabled
 from anabranch.comm.costs import KINDS
 from anabranch.errors import UsageError, flag
 from anabranch.experiments.report.model_parallel import PLANS_FILE
-from anabranch.models.parallel.plan import build_split_plan
+from anabranch.models.parallel.plan import Parallelism, build_split_plan
 from anabranch.objectives import Precision
 from anabranch.simulation.cluster import Placement, load_cluster, to_toml
 from anabranch.simulation.plots import draw_partition, draw_timeline
@@ -20,7 +20,6 @@ from anabranch.simulation.replica import ReplicaLayout, StepTime, build_meta_net
 from anabranch.simulation.split_search import ParallelPlan, PlanChoice, PlanCost, PlanningProblem, describe_choice
 from anabranch.simulation.trace import write_trace
 from anabranch.training.config.checks import check_recomputing
-from anabranch.training.config.parallel import CutArgument
 from anabranch.training.config.schema import ModelOptions
 from anabranch.utils.files import make_folder, write_json, write_text
 from anabranch.utils.formatting import format_count, format_duration, format_three_digits
@@ -35,7 +34,7 @@ def make_rank_row(timing: StepTime, baseline: StepTime) -> Row:
     """Convert the simulated step time for one number of ranks to a table row, with its speed-up over `baseline`."""
     return {
         "ranks": timing.layout.ranks,
-        "cut": timing.layout.cut,
+        "parallelism": timing.layout.parallelism,
         "microbatches": timing.layout.microbatches,
         "recompute": timing.layout.recompute,
         "seconds": timing.seconds,
@@ -53,7 +52,7 @@ def make_plan_row(cost: PlanCost) -> Row:
         "way": str(cost.plan),
         "replicas": cost.plan.replicas,
         "ranks": sharing.ranks,
-        "cut": sharing.cut,
+        "parallelism": sharing.parallelism,
         "microbatches": sharing.microbatches,
         "seconds": cost.seconds,
         "step": cost.step,
@@ -94,7 +93,7 @@ class SplitArguments:
     """Simulated cluster: a built-in name or a TOML file."""
     ranks: Annotated[str, tyro.conf.arg(metavar="LIST")] = "1,2,4,8"
     """Comma-separated numbers of ranks over which the model is partitioned."""
-    cut: CutArgument = "units"
+    parallelism: Parallelism = "tensor"
     """Kind of model parallelism. See `anabranch train --help model-parallel`."""
     microbatches: int = 1
     """Number of microbatches into which each minibatch is divided."""
@@ -118,7 +117,7 @@ def make_job(options: SplitArguments, ranks: int) -> PlanningProblem:
         raise UsageError(f"{flag('batch_size')} must be at least 1, got {options.batch_size}.")
     if options.microbatches < 1:
         raise UsageError(f"--microbatches must be at least 1, got {options.microbatches}.")
-    check_recomputing(options.cut, options.microbatches, recompute=options.recompute)
+    check_recomputing(options.parallelism, options.microbatches, recompute=options.recompute)
     memory = math.inf if options.memory is None else parse_memory(options.memory)
     cluster, (network, width) = (
         load_cluster(options.cluster),
@@ -142,14 +141,14 @@ def make_job(options: SplitArguments, ranks: int) -> PlanningProblem:
 def check_partitionable(options: SplitArguments, job: PlanningProblem, ranks: int) -> None:
     """Reject a network that cannot be partitioned, before anything is simulated."""
     try:
-        build_split_plan(job.network, (job.width,), ranks, options.cut)
+        build_split_plan(job.network, (job.width,), ranks, options.parallelism)
     except UsageError as error:
-        raise UsageError(error.marked.replace(flag("split"), flag("ranks"))) from error
+        raise UsageError(error.marked.replace(flag("model_parallel"), flag("ranks"))) from error
 
 
 def time_step(options: SplitArguments, job: PlanningProblem, ranks: int) -> StepTime:
     """Simulate the time of one training step of a model that is partitioned over `ranks` ranks."""
-    sharing = ReplicaLayout(ranks, options.cut, options.microbatches, options.recompute)
+    sharing = ReplicaLayout(ranks, options.parallelism, options.microbatches, options.recompute)
     timing = simulate_step_time(job.network, job.width, job.batch, sharing, job.cluster, job.per_node, job.precision)
     logger.info(f"{format_count(ranks, 'rank')}: {format_duration(timing.seconds)} per step")
     return timing
@@ -186,6 +185,6 @@ def write_results(
     write_trace(folder / "trace.json", ledger.spans, ranks, placement.node, name, ledger.cut)
     if are_reports_enabled():
         title = f"{options.model}: {ParallelPlan(1, plotted.layout)}"
-        partition = build_split_plan(job.network, (job.width,), ranks, plotted.layout.cut)
+        partition = build_split_plan(job.network, (job.width,), ranks, plotted.layout.parallelism)
         draw_partition(partition, title, folder / "parts")
         draw_timeline(ledger.spans, ranks, f"{title}, three steps on {name}", folder / "timeline", ledger.cut)

@@ -12,7 +12,7 @@ from anabranch.utils.torch_compat import is_batch_norm
 SEEDS = 1 << 32
 """The limit of a recipe's seed, and of the checksum of its data."""
 COUNTS_DATA = 1 << 32
-"""The bit above that checksum in a job that counts sites with different data by its size. Release 0.6 did not."""
+"""The bit above that checksum in a job that counts sites with different data by its size."""
 KEEPS_ORDER = 1 << 33
 """The bit of a job whose passes begin with the first site's random state, and not with a seed of the job's own."""
 TAKES_MICROBATCHES = 1 << 34

@@ -107,7 +107,9 @@ class SplitFeed(Feed):
         self._is_weighted = is_weighted
         hosted = HostedSite.read() if is_hosted() else None
         self._is_host = bool(hosted and hosted.is_first)
-        self._is_new_hosted = bool(hosted and (hosted.seed is not None or hosted.check))  # A job of 0.7 has no seed.
+        self._is_new_hosted = bool(
+            hosted and (hosted.seed is not None or hosted.check)
+        )  # A stored job may lack a seed.
         self.processes = processes or SiteProcesses()
         self.weights = PartWeights(module, self.processes, self._undo)
         self.measured = JobMeasurements(sites)

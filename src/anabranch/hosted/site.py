@@ -173,7 +173,7 @@ class HostedSite:
         return Path(self.folder, COPIES, f"training-{process.job_number}")
 
     def read_outputs(self) -> dict[str, Any] | None:
-        """Return the job's `OutputRule` as "rule", and the "paths" that it has used. A job of 0.7 has neither."""
+        """Return the job's `OutputRule` as "rule", and the "paths" that it has used. A stored job may have neither."""
         outputs: dict[str, Any] | None = _read_note(Path(self.folder, _OUTPUTS))
         return outputs
 

@@ -21,8 +21,8 @@ from anabranch.integrations.frameworks.lightning.adapter import LightningAdapter
 from anabranch.integrations.frameworks.lightning.losses import get_scaler
 from anabranch.integrations.frameworks.lightning.packages import find_classes
 from anabranch.integrations.frameworks.lightning.split import FirstPass
-from anabranch.loop.arguments import DEFAULT_STRATEGY, yielding_to_fields
-from anabranch.loop.interface import Spread, spread
+from anabranch.loop.arguments import DEFAULT_STRATEGY
+from anabranch.loop.interface import Spread
 from anabranch.strategies.registry.parser import StrategyLike
 from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.notices import notice
@@ -70,7 +70,6 @@ class SpreadCallback(Callback):
         >>> lightning.Trainer(devices=2, callbacks=callbacks).fit(module, loader)  # doctest: +SKIP
     """
 
-    @yielding_to_fields(spread)
     def __init__(self, strategy: StrategyLike = DEFAULT_STRATEGY, *, strict: bool = True, **options: Any) -> None:
         self._settings = Settings(strategy, strict, options)
         self._attachment: Attachment | None = None

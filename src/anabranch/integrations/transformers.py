@@ -26,8 +26,8 @@ from anabranch.integrations.frameworks.joined import JoinedTrainer, Length, coun
 from anabranch.integrations.frameworks.transformers.patches import TrainingCall, get_state_path, patch_trainer
 from anabranch.integrations.frameworks.transformers.site import TrainerSite
 from anabranch.integrations.frameworks.transformers.split import TrainerSplit
-from anabranch.loop.arguments import DEFAULT_STRATEGY, yielding_to_fields
-from anabranch.loop.interface import Spread, spread
+from anabranch.loop.arguments import DEFAULT_STRATEGY
+from anabranch.loop.interface import Spread
 from anabranch.loop.progress import LoopProgress
 from anabranch.strategies.registry.parser import StrategyLike
 from anabranch.utils.framework_compat import RUN_EPOCH
@@ -62,7 +62,6 @@ class SpreadCallback(TrainerCallback):
         >>> transformers.Trainer(model, args, train_dataset=data, callbacks=callbacks).train()  # doctest: +SKIP
     """
 
-    @yielding_to_fields(spread)
     def __init__(self, strategy: StrategyLike = DEFAULT_STRATEGY, *, strict: bool = True, **options: Any) -> None:
         self._settings = Settings(strategy, strict, options)
         if names_sites(options) and not hasattr(Trainer, RUN_EPOCH):

@@ -110,7 +110,7 @@ class ElasticGroup:
         membership.activity.find_activity = self._find_activity
         self.closing = Closing(membership, state, self.statistics)
         undo.callback(self.follow_owner, None)
-        self.workers = len(membership.settings.initial_sites) or membership.settings.min_replicas
+        self.workers = len(membership.settings.initial_sites) or membership.settings.min_sites
         self.input_lock = threading.Lock()  # held while a round reads the update, which may be in the weights' memory
         self._position = torch.tensor(membership.position, device="cpu").view(1, 1, -1)
         self._is_ending = False

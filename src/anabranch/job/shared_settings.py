@@ -15,7 +15,6 @@ from anabranch.sites import Scalar
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import AUTO, exchange_of
 from anabranch.utils.fields import find_unset_switches
-from anabranch.utils.option_names import to_standard_name
 
 
 def list_site_strategies() -> list[str]:
@@ -54,7 +53,7 @@ def describe_strategy(strategy: Any, option: str) -> dict[str, str]:
         raise UsageError(f"{flag(option)} cannot be combined with powersgd, whose state is shared. Use another codec.")
     values = {f.name: getattr(strategy, f.name) for f in fields(strategy)} | find_unset_switches(strategy)
     options = {
-        to_standard_name(key): "a function" if callable(x) else str(x).removesuffix(".0")
+        key: "a function" if callable(x) else str(x).removesuffix(".0")
         for key, x in values.items()
         if key not in ("rule", "offload")
     }

@@ -103,7 +103,7 @@ class Tuner(Chooser):
         self._previous: Choice | None = None  # of the round whose times the next commit has
         self._said: Choice | None = None
         self._lacked_gain = deque[bool](maxlen=_EVALUATED_ROUNDS)
-        self._surplus = SurplusWatch(given, sites.membership.settings.min_replicas)
+        self._surplus = SurplusWatch(given, sites.membership.settings.min_sites)
         self._has_warned = False
         self._has_warned_of_data = False
         self._reason = ""  # for local steps, unless that is their speed

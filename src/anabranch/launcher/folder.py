@@ -55,7 +55,7 @@ class JobRecord:
         run_name: The directory in `runs` for `anabranch train` without --out, once it has been chosen.
         sends_nothing: Whether other sites get only the command.
         measurements: The text of what the job's check has measured, if it had one.
-        seed: The seed of the global generators at all its sites, if it began with split batches in 0.8 or later.
+        seed: The seed of the global generators at all its sites, if it has one.
         hash_seed: Their PYTHONHASHSEED in that case.
         variables: The names of the environment variables that other sites get.
         round: The last round that its coordinator has seen.

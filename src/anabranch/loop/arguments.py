@@ -7,14 +7,13 @@ import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import wraps
-from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from torch import nn
 from torch.optim import SGD, Optimizer
 
 from anabranch.comm.compression import NONE
-from anabranch.errors import UsageError, using_python_option_names
+from anabranch.errors import UsageError
 from anabranch.models.flat import trained_parameters
 from anabranch.optim import DEFAULT_RULE
 from anabranch.optim.factories import switches_weights
@@ -31,7 +30,6 @@ from anabranch.strategies.registry.declaration import (
     declared_flags,
     rule_of,
 )
-from anabranch.strategies.registry.field_names import PRIOR_KEYWORDS, report_yielded
 from anabranch.strategies.registry.parser import (
     ParsedStrategy,
     StrategyLike,
@@ -40,17 +38,12 @@ from anabranch.strategies.registry.parser import (
     to_option_arguments,
 )
 from anabranch.utils.fields import DefaultStr
-from anabranch.utils.imports import is_import_path
 from anabranch.utils.launch_info import is_hosted
-from anabranch.utils.notices import notice
-from anabranch.utils.option_names import to_standard_name
 
 DEFAULT_STRATEGY = DefaultStr("allreduce")
 """The default of `spread` and the callbacks. `StrategyRequest` tells what it stands for at a site."""
 
 LOOP_ARGUMENTS = ("steps", "scheduler", "out", "backup", "agree")
-YIELDED_STEPS = "yielded steps"
-"""The option with a `steps` that has set a field of an imported strategy. Release 0.5 took it for the length."""
 TRAINING_NUMBER = "the number of this training in the program"
 """The entry of `agree` that tells the later jobs of a launched command from its first."""
 F = TypeVar("F", bound=Callable[..., Any])
@@ -58,67 +51,29 @@ if TYPE_CHECKING:
     from anabranch.loop.plan import LoopPlan
 
 
-def yielding_to_fields(*receivers: Callable[..., Any]) -> Callable[[F], F]:
-    """Return a decorator for a function with a `strategy`, whose keywords then yield to the fields of a user's class.
+def explaining_wrong_call(function: F) -> F:
+    """Decorate `spread`, so that a wrong call in a hosted job is a `UsageError`, which is shown without a traceback."""
+    signature = inspect.signature(function)
 
-    Such a keyword arrives among the function's `**options`, as `strategy_NAME`. `receivers` are the functions to which
-    it passes those options on, and whose keywords yield too. `field_names.py` has the rule.
-    """
+    @wraps(function)
+    def call(*args: Any, **keywords: Any) -> Any:
+        if is_hosted():
+            try:
+                signature.bind(*args, **keywords)
+            except TypeError as error:
+                raise UsageError(f"The call of spread is wrong: {error}. Write: spread(model, optimizer)") from None
+        return function(*args, **keywords)
 
-    def decorate(function: F) -> F:
-        signature = inspect.signature(function)
-        names = set(signature.parameters).union(*(inspect.signature(each).parameters for each in receivers))
-
-        @wraps(function)
-        def call(*args: Any, **keywords: Any) -> Any:
-            if is_hosted() and not receivers:
-                _check_call(signature, args, keywords)
-            strategy = signature.bind_partial(*args, **keywords).arguments.get("strategy")
-            with using_python_option_names():
-                for name in _find_field_keywords(strategy, keywords, names - PRIOR_KEYWORDS):
-                    keywords[FIELD_PREFIX + name] = keywords.pop(name)
-                    if name == "steps" and not receivers and isinstance(split_keywords(strategy)[0], str):
-                        keywords[YIELDED_STEPS] = keywords[FIELD_PREFIX + name]
-            return function(*args, **keywords)
-
-        return cast(F, call)
-
-    return decorate
+    return cast(F, call)
 
 
-def _check_call(signature: inspect.Signature, args: Sequence[Any], keywords: Mapping[str, Any]) -> None:
-    """Raise a `UsageError` for a wrong call of `spread`, which the launcher shows without a traceback."""
-    try:
-        signature.bind(*args, **keywords)
-    except TypeError as error:
-        raise UsageError(f"The call of spread is wrong: {error}. Write: spread(model, optimizer)") from None
-
-
-def _find_field_keywords(strategy: Any, keywords: Mapping[str, Any], yielding: Collection[str]) -> list[str]:
-    """Return those of the `yielding` names among `keywords` that set a field of `strategy`."""
-    passed = [name for name in keywords if name in yielding]
-    if not (passed and isinstance(split_keywords(strategy)[0], str | type)):
-        return []
+def has_unset_steps_field(strategy: Any, options: Collection[str]) -> bool:
+    """Return whether `strategy` names a user's class with a field `steps` that neither it nor the `options` set."""
+    if not isinstance(split_keywords(strategy)[0], str | type):
+        return False
     parsed = parse_strategy(strategy)
-    if not (parsed.user_strategy or is_import_path(parsed.name)):
-        return []
-    settable = {field.flag: field for field in parsed.capabilities.custom_fields}
-    factory: Any = parsed.user_strategy or resolve_name(parsed.name)
-    parameters = inspect.signature(factory).parameters
-    names = []
-    for name in passed:
-        if name in parsed.options or FIELD_PREFIX + name in (*parsed.options, *keywords):
-            continue
-        if name in settable and settable[name].can_hold(keywords[name]):
-            names.append(name)
-            if parsed.user_strategy is None:  # Release 0.5 yielded only to a class, so a program may mean the option.
-                report_yielded(name, is_flag=False)
-        elif name in parameters and keywords[name] is not None:
-            notice(
-                f"{name} is an argument of Anabranch here, and does not set the field '{name}' of {parsed.name}. For "
-                "that, pass a strategy object."
-            )
-    return names
+    is_set = {"steps", f"{FIELD_PREFIX}steps"} & {*parsed.options, *options}
+    return not is_set and any(field.flag == "steps" for field in parsed.capabilities.custom_fields)
 
 
 def list_options(strategy: Any) -> dict[str, object]:
@@ -127,13 +82,8 @@ def list_options(strategy: Any) -> dict[str, object]:
     for each in fields(strategy) if is_dataclass(strategy) else ():
         if each.name not in ("rule", "offload", "overlap"):
             value = getattr(strategy, each.name)
-            options[to_standard_name(each.name)] = json.loads(json.dumps(value if is_plain_value(value) else "..."))
+            options[each.name] = json.loads(json.dumps(value if is_plain_value(value) else "..."))
     return options
-
-
-def upgrade_site_options(saved: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a site's `saved` result of `list_options`, without the codec that only a fixed number of sites had."""
-    return {name: x for name, x in saved.items() if not (name == "compress" and str(x).startswith("powersgd"))}
 
 
 def check_examples(examples: int | None, strategy: Strategy, *, splits: bool = False) -> None:
@@ -397,7 +347,7 @@ class StrategyRequest:
 
 def format_strategy(name: str, options: Mapping[str, Any]) -> str:
     """Return the strategy `name` with those `options`, as it is written after `--strategy`."""
-    words = [word for option, x in options.items() for word in to_option_arguments(to_standard_name(option), x)]
+    words = [word for option, x in options.items() for word in to_option_arguments(option, x)]
     return shlex.join([name, *words])
 
 

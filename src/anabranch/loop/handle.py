@@ -96,7 +96,6 @@ class Spread:
         averages: "Averages | None" = None,
         places: Collection[object] = (),
         split_batches: bool | None = None,
-        default_steps: int = 0,
         loss_reduction: str | None = None,
     ) -> None:
         self.comm = comm
@@ -105,11 +104,9 @@ class Spread:
         self._shard_group = site
         self._fsdp_modules = find_fsdp_modules(module)
         # Inside `synchronized`: this rank's buffers and other module state, and those that it was given instead.
-        self._has_reported_edit = False
         self._swapped: tuple[dict[str, Tensor], dict[str, Tensor]] | None = None
         self._checkpoints: LoopCheckpoints | None = None
         self._finished = False
-        self._default_steps = default_steps
         self._exported_step = -1  # of the last call of `state_dict`
         buffers = BufferBroadcast(
             module, enabled=broadcast_buffers and capabilities_of(strategy).averages_gradients and comm.size > 1
@@ -321,12 +318,8 @@ class Spread:
             10
         """
         self._check_connected("batches")
-        has_length = bool(self._setup.events.total_steps)
-        has_default = type(self._default_steps) is int and self._default_steps > 0
-        if not has_default and (self._is_checked_without_length or not has_length):
+        if self._is_checked_without_length or not self._setup.events.total_steps:
             raise UsageError("batches needs the length of the job. Pass steps to spread.")
-        if not has_length:
-            self._progress.set_length(self._default_steps)
         return self._batches.iter_until_end(loader, _check_multiple(multiple_of))
 
     def mean(self, value: float | Tensor, weight: float | Tensor = 1.0) -> float:
@@ -609,17 +602,10 @@ class Spread:
             self._reshard()
             with default_modes(), torch.no_grad():
                 tensors = self._get_local_tensors()
-                is_edited = [runner.synchronized.swap_out(runner.edits, alone=alone) for runner in self._runners]
-                is_edited += [tensors.get(name) is not local for name, local in self._swapped[0].items()]
+                for runner in self._runners:
+                    runner.synchronized.swap_out(runner.edits, alone=alone)
                 if tensors:
                     self._state.load(tensors)
-            self._swapped = None
-            if any(is_edited) and not (alone or self._has_reported_edit):
-                self._has_reported_edit = True
-                notice(
-                    "The weights or buffers were changed inside synchronized(), and training continues with the "
-                    "change. Release 0.2 undid it. To keep training unaffected, change a copy of the module."
-                )
         self._swapped = None
 
     def _announce_load(self) -> None:

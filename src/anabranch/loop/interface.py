@@ -15,22 +15,22 @@ from torch.distributed import ProcessGroup, Store
 from torch.optim import Optimizer
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.launchers import World, check_ranks_launched, is_standalone
+from anabranch.comm.launchers import BackendName, check_ranks_launched, is_standalone
 from anabranch.comm.native import AllreduceMode
 from anabranch.comm.tensors import broadcast_text
 from anabranch.errors import UsageError, using_python_option_names
 from anabranch.loop.arguments import (
     DEFAULT_STRATEGY,
-    YIELDED_STEPS,
     Resolved,
     SiteOptions,
     StrategyRequest,
     check_examples,
     check_optimizers,
     check_split,
+    explaining_wrong_call,
     group_parameters,
+    has_unset_steps_field,
     with_optimizer_name,
-    yielding_to_fields,
 )
 from anabranch.loop.handle import Spread as Spread
 from anabranch.loop.handle import close_abandoned, start_managing
@@ -42,7 +42,6 @@ from anabranch.loop.ranks.connection import (
 )
 from anabranch.loop.saving.state import STATE_FORMAT as STATE_FORMAT
 from anabranch.loop.wrappers import (
-    NoSyncHook,
     check_module,
     find_ddp_group,
     find_fsdp_modules,
@@ -51,9 +50,10 @@ from anabranch.loop.wrappers import (
 from anabranch.objectives.sharing import broadcast_module
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry import catalogue
+from anabranch.strategies.registry.declaration import FIELD_PREFIX
 from anabranch.strategies.registry.parser import StrategyLike
-from anabranch.utils.fields import to_stored_options
 from anabranch.utils.launch_info import ignoring_launcher, is_checked, is_hosted
+from anabranch.utils.option_names import resolve_alias
 from anabranch.utils.torch_compat import is_dtensor
 from anabranch.utils.torch_modes import with_default_modes
 
@@ -63,11 +63,9 @@ if TYPE_CHECKING:
     from anabranch.loop.plan import LoopPlan
     from anabranch.loop.shard_group import ShardGroup
 
-_Unsynchronised = NoSyncHook  # deprecated: the name in modules that were pickled inside `spread`
-
 
 @with_default_modes
-@yielding_to_fields()
+@explaining_wrong_call
 def spread(
     module: nn.Module,
     optimizer: Optimizer | Sequence[Optimizer],
@@ -81,7 +79,7 @@ def spread(
     averages: Sequence[Any] | None = None,
     steps_per_epoch: int | None = None,
     examples: int | None = None,
-    backend: World | None = None,
+    backend: BackendName | None = None,
     allreduce: AllreduceMode = "auto",
     process_group: "ProcessGroup | Comm | None" = None,
     broadcast_buffers: bool = True,
@@ -98,8 +96,6 @@ def spread(
     split_batches: bool | None = None,
     loss_reduction: Literal["mean", "sum"] | None = None,
     max_share: float | None = None,
-    world: World = "auto",
-    min_replicas: int | None = None,
     **options: Any,
 ) -> "Spread":
     """Distribute your own training loop by making every `optimizer.step()` synchronize the ranks with `strategy`.
@@ -181,8 +177,6 @@ def spread(
             is read from its graph, and a trainer also tests it. A loop counts a sum that it scales as a mean.
         max_share: With `split_batches`, the largest fraction of a batch that this site has the memory for. If the
             others cannot take the rest, the batch shrinks, with a notice.
-        world: Deprecated name of `backend`.
-        min_replicas: Deprecated name of `min_sites`.
         options: Options of a strategy name or class, such as `every=100` (steps between two synchronizations)
             or `compress="int8"` (message compression). The class of each strategy documents its options.
 
@@ -207,11 +201,11 @@ def spread(
         (0, 1)
     """
     with using_python_option_names(), ExitStack() as launcher:
-        yielded_steps = options.pop(YIELDED_STEPS, 0)
-        renamed = {"backend": backend, "world": world, "min_sites": min_sites, "min_replicas": min_replicas}
-        options = to_stored_options(renamed | options, {"world": "auto"})
-        world = options.pop("world")
-        min_sites = options.pop("min_replicas")
+        if isinstance(steps, int) and has_unset_steps_field(strategy, options):
+            options[f"{FIELD_PREFIX}steps"] = steps
+            steps = None
+        options = {name: resolve_alias(name, value) for name, value in options.items()}
+        backend = resolve_alias("backend", backend or "auto")
         loop = {"steps": steps, "scheduler": scheduler, "out": out, "backup": backup, "agree": agree}
         loop = {name: value for name, value in loop.items() if value is not None}
         request = StrategyRequest(strategy, options, steps_per_epoch, _PARAMETERS)
@@ -238,7 +232,7 @@ def spread(
             hosted = enter_launched_job(module, optimizer, process_group, request, sites, loop, launcher)
             request, sites, loop, _ = hosted
         if is_checked():  # It meets no other worker.
-            world = "auto"
+            backend = "auto"
             allreduce = "auto"
             examples = None
         if sites.token is not None or sites.token_file is not None:
@@ -248,8 +242,8 @@ def spread(
             sites = replace(sites, store=store, token=token)
         torch_group = cast("ProcessGroup | None", process_group)
         if is_mpi_communicator(process_group):
-            _check_mpi_group(module, world, has_sites=sites.has_sites)
-            world = "mpi"
+            _check_mpi_group(module, backend, has_sites=sites.has_sites)
+            backend = "mpi"
             torch_group = None
         resolved = request.resolve(sites)
         if hosted:
@@ -269,8 +263,8 @@ def spread(
 
             copies = Averages(averages, module)
         if sites.store is None and not is_checked():
-            check_ranks_launched(world, 1)
-        with ignoring_launcher(is_standalone(world)), ExitStack() as undo:
+            check_ranks_launched(backend, 1)
+        with ignoring_launcher(is_standalone(backend)), ExitStack() as undo:
             shards = _open_shard_group(module, undo)
             joined = None
             builder = None
@@ -278,7 +272,7 @@ def spread(
                 from anabranch.loop.site.builder import SiteBuilder
 
                 builder = SiteBuilder(sites, optimizers, torch_group, examples, copies)
-                builder.check(resolved.strategy, world, allreduce)
+                builder.check(resolved.strategy, backend, allreduce)
             name = builder.find_name() if builder else ""
             places = _list_places(name, sites.store, loop.get("out"))
             close_abandoned(optimizers, places)
@@ -305,7 +299,7 @@ def spread(
             else:
                 launch = undo.enter_context(ExitStack())
                 comm = launch.enter_context(
-                    open_spread_session("torch" if sites.survive else world, allreduce, process_group)
+                    open_spread_session("torch" if sites.survive else backend, allreduce, process_group)
                 )
                 if shards:
                     shards.check_group(torch_group)
@@ -320,7 +314,7 @@ def spread(
                     check_optimizers(optimizers, resolved.strategy, has_sites=sites.survive)
                 if not sites.survive:
                     comm = undo.enter_context(
-                        open_spread_allreduce(comm, world, allreduce, torch_group, resolved.strategy, module)
+                        open_spread_allreduce(comm, backend, allreduce, torch_group, resolved.strategy, module)
                     )
             if not joined or comm.size > 1:  # It would hash a frozen base twice, while the other sites wait.
                 broadcast_module(comm, module)
@@ -351,7 +345,6 @@ def spread(
                 averages=copies,
                 places=places,
                 split_batches=sites.split_batches,
-                default_steps=yielded_steps,
                 loss_reduction=loss_reduction,
             )
             if managed or joined or sites.split_batches:
@@ -361,10 +354,10 @@ def spread(
         return replica
 
 
-_PARAMETERS = frozenset(inspect.signature(spread).parameters) - {"options", "world", "min_replicas"}
+_PARAMETERS = frozenset(inspect.signature(spread).parameters) - {"options"}
 
 
-def _check_mpi_group(module: nn.Module, backend: World, *, has_sites: bool) -> None:
+def _check_mpi_group(module: nn.Module, backend: BackendName, *, has_sites: bool) -> None:
     """Raise a `UsageError` if the loop cannot run on a communicator of mpi4py."""
     if backend not in ("auto", "mpi"):
         raise UsageError(f"An mpi4py communicator cannot be combined with backend='{backend}'. Remove one of them.")

@@ -23,7 +23,6 @@ from anabranch.strategies.sync.outer import should_offload
 from anabranch.strategies.sync.overlap import does_overlap_pay
 from anabranch.utils.fields import is_unset_switch
 from anabranch.utils.launch_info import is_checked
-from anabranch.utils.notices import notice
 from anabranch.utils.portable import is_portable
 from anabranch.utils.torch_compat import to_local
 
@@ -50,14 +49,13 @@ class OpenStep:
     Attributes:
         size: The number of optimizers.
         sees_batches: Whether `end_batch` will be called after the present batch.
-        waits_for_all: Whether only the steps of all optimizers end a step, as in a loop that release 0.5 began.
+        waits_for_all: Whether only the steps of all optimizers end a step, as in some stored loops.
     """
 
     def __init__(self) -> None:
         self.size = 1
         self.sees_batches = False
         self.waits_for_all = False
-        self._has_reported = False
         self._counts = Counter[object]()
         self._batches = 0
         self._has_stepped_in_batch = False
@@ -85,7 +83,6 @@ class OpenStep:
         if self.sees_batches or self.waits_for_all or repeats < (1 if self._is_any_idle else _MAX_REPEATS):
             return 0
         self._is_any_idle = True
-        self._report_once("each step of the others")
         self._clear()
         return repeats
 
@@ -102,18 +99,8 @@ class OpenStep:
             self._ends_with_each_batch = True
         if self.waits_for_all or (may_alternate and not self._ends_with_each_batch):
             return 0
-        if may_alternate and batches:
-            self._report_once("each batch")
         self._clear()
         return batches
-
-    def _report_once(self, counted: str) -> None:
-        if not self._has_reported:
-            self._has_reported = True
-            notice(
-                f"An optimizer is idle, so {counted} counts as a step. Release 0.5 counted only the steps of the "
-                "rarest optimizer. If steps and every mean those, raise them in proportion."
-            )
 
     def _clear(self) -> None:
         self._counts.clear()

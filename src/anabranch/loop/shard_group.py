@@ -212,6 +212,3 @@ def _keeping_rank_label() -> Iterator[None]:
     except Exception as error:
         vars(error).setdefault("of_rank", dist.get_rank())
         raise
-
-
-Site = ShardGroup  # deprecated

@@ -61,10 +61,10 @@ class SynchronizedWeights:
             self._swapped = _SwappedWeights(local, synchronized)
             self._flat.push()
 
-    def swap_out(self, edits: WeightEditDetector, *, alone: bool = False) -> bool:
+    def swap_out(self, edits: WeightEditDetector, *, alone: bool = False) -> None:
         """Undo `swap_in` by restoring this rank's own weights, unless the user has changed the weights since then.
 
-        In that case, keep the changed weights, record the change in `edits`, and return True. The call is collective
+        In that case, keep the changed weights, and record the change in `edits`. The call is collective
         over the ranks that shard the module. Pass `alone=True` to skip the communication, as after an exception.
         """
         swapped = self._swapped
@@ -77,7 +77,6 @@ class SynchronizedWeights:
             edits.announced = True
         elif swapped:
             self._replace_weights(swapped.local)
-        return is_edited
 
     @contextmanager
     def swapped_out(self, edits: WeightEditDetector) -> Iterator[None]:

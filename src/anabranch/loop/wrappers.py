@@ -287,7 +287,7 @@ class NoSyncHook:
         self._disable_sync(get_running_ddp())
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle the empty placeholder that a module from a release up to 0.7 contains. It holds no communicator."""
+        """Pickle an empty placeholder, which holds no communicator."""
         return type(self), (nn.Module(), ExitStack())
 
     def _disable_replicate(self, module: nn.Module) -> None:
@@ -341,10 +341,7 @@ class NoSyncHook:
 
 
 class LoadHook:
-    """A hook that calls `callback` when the module loads a state dict.
-
-    The modules that releases up to 0.7 have pickled contain this class, without a callback.
-    """
+    """A hook that calls `callback` when the module loads a state dict. A pickled one has no callback."""
 
     def __init__(self, callback: Callable[[], None] | None = None) -> None:
         self._callback = callback

@@ -11,13 +11,11 @@ if TYPE_CHECKING:
     from anabranch.models.rbm import RBM, VisibleUnits
     from anabranch.models.state import load_state_tensors
 
-    Start = WeightInit  # deprecated
 
 __all__ = [
     "DBN",
     "RBM",
     "Activation",
-    "Start",  # deprecated
     "VisibleUnits",
     "WeightInit",
     "flat_parameters",
@@ -31,7 +29,7 @@ export_lazily(
     {
         "models.dbn": "DBN",
         "models.flat": "flat_parameters trained_parameters",
-        "models.mlp": "Activation WeightInit mlp Start=WeightInit",
+        "models.mlp": "Activation WeightInit mlp",
         "models.rbm": "RBM VisibleUnits",
         "models.state": "load_state_tensors",
     },

@@ -8,10 +8,8 @@ from torch import Tensor, nn
 from anabranch.errors import UsageError
 from anabranch.models.mlp import mlp
 from anabranch.models.rbm import RBM, VisibleUnits
-from anabranch.utils.deprecation import with_deprecated_names
 
 
-@with_deprecated_names()
 class DBN(nn.Module):
     """Deep belief network: a stack of restricted Boltzmann machines (RBMs).
 
@@ -63,8 +61,6 @@ class DBN(nn.Module):
         dbn.rbms = nn.ModuleList(rbms)
         return dbn
 
-    of = from_rbms  # deprecated
-
     @property
     def layers(self) -> list[RBM]:
         """List of the RBMs in the stack, lowest first."""
@@ -102,9 +98,6 @@ class DBN(nn.Module):
         for rbm in reversed(self.layers[:layer]):
             h = rbm.sample_visible(h, generator)
         return h
-
-    up_to = propagate_up  # deprecated
-    down_from = propagate_down  # deprecated
 
     def reconstruct(self, x: Tensor) -> Tensor:
         """Reconstruct `x` of shape [batch, input] with a mean-field pass up to the top layer and back down."""

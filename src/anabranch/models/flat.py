@@ -316,10 +316,6 @@ def _plan_alignment(sizes: Sequence[int], dtype: torch.dtype) -> tuple[int, set[
     return shift, {index for index, each in enumerate(needed) if each != shift and sizes[index]}
 
 
-def check_device(device: torch.device) -> None:  # deprecated
-    """Accept any `device`. Up to release 0.5, this refused Apple's MPS."""
-
-
 def _flat_dtype(parameters: Sequence[nn.Parameter], *, master: bool) -> torch.dtype:
     kinds = {(p.dtype, p.device) for p in parameters}
     if master and len({p.device for p in parameters}) == 1 and all(p.is_floating_point() for p in parameters):

@@ -308,4 +308,4 @@ def _check_shardable(module: nn.Module) -> None:
     for name, part in module.named_modules():
         for problem, applies in _UNSHARDABLE.items():
             if applies(part):
-                raise UsageError(f"{name or type(part).__name__} {problem}, or remove {flag('cut', 'fsdp')}.")
+                raise UsageError(f"{name or type(part).__name__} {problem}, or remove {flag('parallelism', 'fsdp')}.")

@@ -19,7 +19,6 @@ WeightInit = Literal["fan-in", "glorot", "unit-interval"]
 - "glorot": Weights and biases are uniform in ±√(6 / (fan_in + fan_out)) (Glorot & Bengio 2010).
 - "unit-interval": Weights and biases are uniform in [0, 1] (Alowaisheq & Dhami 2015). This saturates wide layers.
 """
-Start = WeightInit  # deprecated
 ACTIVATION_MODULES: dict[Activation, type[nn.Module]] = {
     "sigmoid": nn.Sigmoid,
     "relu": nn.ReLU,
@@ -33,8 +32,7 @@ def mlp(
     *,
     activation: Activation = "relu",
     dropout: float = 0.0,
-    init: WeightInit | None = None,
-    start: WeightInit = "fan-in",  # deprecated
+    init: WeightInit = "fan-in",
     generator: torch.Generator | None = None,
     dtype: torch.dtype = torch.float32,
 ) -> nn.Sequential:
@@ -46,7 +44,6 @@ def mlp(
         dropout: Dropout probability after each hidden layer (Srivastava et al. 2014).
         init: Initialization scheme, see `WeightInit`. Default: "fan-in", which draws weights uniformly from
             ±1/√fan_in and sets biases to zero.
-        start: Former name of `init`, deprecated.
         generator: RNG for the initial weights. Default: torch's global RNG.
         dtype: Data type of the parameters.
 
@@ -59,7 +56,6 @@ def mlp(
         >>> network(torch.rand(8, 64)).shape
         torch.Size([8, 10])
     """
-    init = init or start  # deprecated
     modules = iter_mlp_layers(
         sizes, activation=activation, dropout=dropout, init=init, generator=generator, dtype=dtype
     )

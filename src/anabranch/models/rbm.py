@@ -25,7 +25,6 @@ from torch.nn import functional as F
 
 from anabranch.errors import UsageError
 from anabranch.models.flat import flat_parameters
-from anabranch.utils.deprecation import with_deprecated_names
 
 GAUSSIAN = 0
 """The group size that stands for one Gaussian unit in a layer of mixed units."""
@@ -84,7 +83,6 @@ VisibleUnits = Literal["bernoulli", "gaussian", "learnt-gaussian", "potts", "mix
 MIN_VARIANCE = 0.01  # Without a lower bound on the learned variance, a constant column has infinite likelihood.
 
 
-@with_deprecated_names(complete="reduce_visible_input", field_for="field_from_mean")
 class RBM(nn.Module):
     """Restricted Boltzmann machine with binary hidden units and Bernoulli, Gaussian, Potts or mixed visible units.
 
@@ -155,8 +153,6 @@ class RBM(nn.Module):
         rbm._set_parameters(weight.clone(), visible_bias.clone(), hidden_bias.clone(), units)
         return rbm
 
-    of = from_parameters  # deprecated
-
     def _set_parameters(self, weight: Tensor, visible_bias: Tensor, hidden_bias: Tensor, units: VisibleUnits) -> None:
         self.units = cast(VisibleUnits, str(units))  # not a subclass that marks a default option
         self.weight = nn.Parameter(weight)
@@ -177,10 +173,6 @@ class RBM(nn.Module):
         An unsharded RBM holds all hidden units, so it returns `x` unchanged.
         """
         return x
-
-    def complete(self, x: Tensor) -> Tensor:  # deprecated
-        """Sum the visible pre-activations `x` over ranks. Deprecated alias of `reduce_visible_input`."""
-        return RBM.reduce_visible_input(self, x)
 
     @property
     def visible(self) -> int:
@@ -241,10 +233,6 @@ class RBM(nn.Module):
         field = torch.where(self._potts.alone, odds, mean.clamp(min=min_probability).log())
         return torch.where(self.continuous, mean / self.variance, field) if self.units == "mixed" else field
 
-    def field_for(self, mean: Tensor, least: float = 0.001) -> Tensor:  # deprecated
-        """Return the visible pre-activations that produce `mean`. Deprecated alias of `field_from_mean`."""
-        return RBM.field_from_mean(self, mean, least)
-
     def mean_from_field(self, field: Tensor) -> Tensor:
         """Return the visible units' expected values from their pre-activations `field` of shape [batch, visible]."""
         if self.groups:
@@ -265,9 +253,6 @@ class RBM(nn.Module):
         variance = self.variance
         mean = field * variance
         return mean + torch.empty_like(mean).normal_(generator=generator) * variance.sqrt()
-
-    mean_in = mean_from_field  # deprecated
-    drawn_in = sample_from_field  # deprecated
 
     def log_normaliser(self, field: Tensor) -> Tensor:
         """Return the log normalizing constant of the visible units' distribution for each row of `field`.

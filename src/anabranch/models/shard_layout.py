@@ -25,11 +25,6 @@ class ShardLayout:
     shapes: Mapping[str, torch.Size]
     parts: int
 
-    def count_elements(self, part: int) -> int:
-        """Return the length of the flat weights of `part`."""
-        rows = {name: find_rows(shape, part, self.parts) for name, shape in self.shapes.items()}
-        return sum((rows[name].stop - rows[name].start) * shape[1:].numel() for name, shape in self.shapes.items())
-
 
 def find_rows(shape: torch.Size, part: int, parts: int) -> slice:
     """Return the rows of a parameter that `part` holds. The last parts may hold fewer, or none.

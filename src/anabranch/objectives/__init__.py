@@ -16,7 +16,6 @@ if TYPE_CHECKING:
     from anabranch.objectives.warm import warm_up
     from anabranch.objectives.wrapped import Accumulated, Penalised, Wrapped, check_penalty
 
-    Ready = GradientReadyCallback  # deprecated
 
 __all__ = [
     "Accumulated",
@@ -31,7 +30,6 @@ __all__ = [
     "Penalised",
     "PlainContrastiveDivergence",
     "Precision",
-    "Ready",  # deprecated
     "SigmoidBackPropagation",
     "Wrapped",
     "back_propagation",
@@ -43,7 +41,7 @@ export_lazily(
     __name__,
     {
         "objectives.backprop": "BackPropagation Loss",
-        "objectives.base": "GradientReadyCallback Objective Precision Ready=GradientReadyCallback",
+        "objectives.base": "GradientReadyCallback Objective Precision",
         "objectives.contrastive": "ContrastiveDivergence",
         "objectives.denoising": "DenoisingAutoencoder",
         "objectives.feedforward": "SigmoidBackPropagation",

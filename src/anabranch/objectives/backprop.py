@@ -63,7 +63,6 @@ class BackPropagation(Objective):
         precision: "bf16-mixed" runs the module under autocast.
         seed: Seed of the module's random numbers until the first `start_epoch`.
         forward: Optional faster implementation of the module's forward pass.
-        through: Former name of `forward`, deprecated.
 
     Example:
         >>> import torch
@@ -88,9 +87,8 @@ class BackPropagation(Objective):
         precision: Precision = "float32",
         seed: int = 0,
         forward: Callable[[Tensor], Tensor] | None = None,
-        through: Callable[[Tensor], Tensor] | None = None,  # deprecated
     ) -> None:
-        self._through = through if forward is None else forward  # deprecated
+        self._forward_pass = forward
         self._module, self._loss, self._precision = module, loss, precision
         self._flat = FlatParameters(trained_parameters(module))
         self._weights, self._parameters = self._flat.weights, self._flat.parameters
@@ -288,8 +286,8 @@ class BackPropagation(Objective):
         if not self._module.training:
             self._module.train()
         forward = partial(call_module, self._module, batch, self._loss)
-        if self._through is not None:
-            forward = partial(self._through, batch.x)
+        if self._forward_pass is not None:
+            forward = partial(self._forward_pass, batch.x)
         return self._backward(forward, partial(self._compute_loss, batch.y))
 
     def _compute_loss(self, y: Tensor | None, output: Tensor) -> Tensor:

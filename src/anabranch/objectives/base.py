@@ -64,7 +64,6 @@ that a GPU rounds matmul operands to 10 mantissa bits.
 
 GradientReadyCallback = Callable[[Tensor, int, int], None]
 """Callback `(gradient, start, stop)` that is called when `gradient[start:stop]` has its final values."""
-Ready = GradientReadyCallback  # deprecated
 
 
 def weight_dtype(precision: Precision) -> torch.dtype:

@@ -49,7 +49,6 @@ class ContrastiveDivergence(RBMObjective):
             Persistent chains need this to follow the model's distribution (Tieleman 2008).
         track_reconstruction: Whether PCD reconstructs the examples to report the error, which costs one of its six
             matmuls. Plain CD always reconstructs them.
-        watched: Former name of `track_reconstruction`, deprecated.
         weight_cost: Coefficient of the L2 penalty on the weight matrix.
         precision: "bf16-mixed" runs matmuls in bfloat16 and keeps weights, biases, sums and updates in float32.
         seed: Seed of the sampling noise until the first `start_epoch`.
@@ -67,7 +66,6 @@ class ContrastiveDivergence(RBMObjective):
         chains: int = 0,
         sampled: bool = False,
         track_reconstruction: bool = True,
-        watched: bool = True,  # deprecated
         weight_cost: float = 0.0,
         precision: Precision = "float32",
         seed: int = 0,
@@ -75,7 +73,6 @@ class ContrastiveDivergence(RBMObjective):
         check_settings(k, chains, weight_cost)
         check_sampled(rbm, sampled=sampled)
         super().__init__(rbm, weight_cost=weight_cost, precision=precision, seed=seed)
-        track_reconstruction = track_reconstruction and watched  # deprecated
         self._k, self._sampled, self._watched = k, sampled, track_reconstruction or not chains
         self._unused = np.zeros_like(self._b)
         self._unused_visible, self._no_bias = np.zeros_like(self._a), np.zeros_like(self._a)

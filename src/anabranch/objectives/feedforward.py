@@ -97,7 +97,7 @@ class FusedBackPropagation(FlatObjective[Noise]):
         end = len(self._gradient)
         for index in reversed(range(len(self._layers))):
             self._backward_through(space, index)
-            self._layers[index].differentiate(space.deltas_t[index], space.activities[index].tensor)
+            self._layers[index].differentiate(space.deltas_t[index], space.activations[index].tensor)
             ready(self._gradient, end - self._sizes[index], end)
             end -= self._sizes[index]
         return loss, self._gradient
@@ -107,7 +107,7 @@ class FusedBackPropagation(FlatObjective[Noise]):
         loss, gradient = self.gradient(batch)
         space = self._spaces[len(batch)]
         starts = accumulate([0, *self._sizes[:-1]])
-        layers = zip(starts, space.deltas, space.activities[:-1], strict=True)
+        layers = zip(starts, space.deltas, space.activations[:-1], strict=True)
         return loss, gradient, [SufficientFactors(start, d.tensor, o.tensor) for start, d, o in layers]
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:
@@ -120,7 +120,7 @@ class FusedBackPropagation(FlatObjective[Noise]):
         loss, space = self._forward(batch, again=again)
         for index in reversed(range(len(self._layers))):
             self._backward_through(space, index)  # This must read the layer's weights before they are updated.
-            inputs = space.activities[index].tensor
+            inputs = space.activations[index].tensor
             self._layers[index].descend(space.deltas_t[index], inputs, sgd, self._velocities[index])
         return loss
 
@@ -138,13 +138,13 @@ class FusedBackPropagation(FlatObjective[Noise]):
         n, top = len(batch), self._layers[-1]
         space = self._spaces.get(n) or self._new_workspace(n)
         check_width(batch, self._layers[0].w.shape[1])
-        space.activities[0].tensor.copy_(batch.x)
-        for layer, below, above in zip(self._layers, space.activities[:-1], space.activities[1:], strict=True):
+        space.activations[0].tensor.copy_(batch.x)
+        for layer, below, above in zip(self._layers, space.activations[:-1], space.activations[1:], strict=True):
             layer.refresh(unchanged=again)
             layer.up(below.tensor, above.tensor)
             if layer is not top:
                 self._activate(above.array, layer.weights.biases, self._noise.state, self._keep)
-        outputs = space.activities[-1].array
+        outputs = space.activations[-1].array
         return softmax_delta(outputs, top.weights.biases, labels, top.gradient.biases), space
 
     def _backward_through(self, space: "_Workspace", index: int) -> None:
@@ -155,7 +155,7 @@ class FusedBackPropagation(FlatObjective[Noise]):
         if index:
             below, bias = space.deltas[index - 1], self._layers[index - 1].gradient.biases
             self._layers[index].down(space.deltas[index].tensor, below.tensor)
-            self._delta(below.array, space.activities[index].array, self._keep, bias)
+            self._delta(below.array, space.activations[index].array, self._keep, bias)
 
     def _split_by_layer(self, flat: Tensor) -> tuple[Tensor, ...]:
         """Split a flat tensor of shape [P] into one view per layer."""
@@ -193,8 +193,8 @@ class _Workspace:
     """Preallocated activations (including the input) and output gradients δ of all layers, for `n` examples."""
 
     def __init__(self, n: int, widths: list[int], dtype: torch.dtype) -> None:
-        self.activities = [Memory(torch.zeros(n, width, dtype=dtype)) for width in widths]
-        self.deltas = [Memory(torch.zeros(n, width, dtype=dtype)) for width in widths[1:-1]] + self.activities[-1:]
+        self.activations = [Memory(torch.zeros(n, width, dtype=dtype)) for width in widths]
+        self.deltas = [Memory(torch.zeros(n, width, dtype=dtype)) for width in widths[1:-1]] + self.activations[-1:]
         self.deltas_t = [delta.tensor.t() for delta in self.deltas]
 
 

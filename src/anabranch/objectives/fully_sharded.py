@@ -97,7 +97,7 @@ class FullyShardedBackPropagation(BackPropagation):
         if sums[1] != comm.size * network.call_order:
             raise UsageError(
                 "The processes of a worker ran different blocks of the model, as with LayerDrop or layers that depend "
-                f"on the data. Run all blocks for every batch, or remove {flag('cut', 'fsdp')}."
+                f"on the data. Run all blocks for every batch, or remove {flag('parallelism', 'fsdp')}."
             )
         self._unused = (sums[2:] == 0).nonzero().flatten().tolist()
         for index in self._unused:  # FSDP may have given them zeros, on which an optimizer would step.

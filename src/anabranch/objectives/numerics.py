@@ -27,12 +27,12 @@ class Numerics:
     Attributes:
         precision: Floating-point precision of training.
         device: Device of the weights and of all tensors that are combined with them.
-        products: Name of the matmul implementations to use on the CPU.
+        matmul: Name of the matmul implementations to use on the CPU.
     """
 
     precision: Precision = "float32"
     device: torch.device = _DEVICE
-    products: str = PLAIN
+    matmul: str = PLAIN
 
     @property
     def weight_dtype(self) -> torch.dtype:
@@ -54,7 +54,7 @@ class Numerics:
         TF32 is turned off explicitly for other precisions, because torch uses it for convolutions by default.
         """
         if self.device.type != "cuda":
-            with using_matmul_backend(self.products):
+            with using_matmul_backend(self.matmul):
                 yield
             return
         with allowing_tf32(self.precision == "tf32"):
@@ -109,10 +109,6 @@ class TorchSampler:
         (rows, units), (before, after) = probability.shape, place
         uniform = probability.new_empty(rows, before + units + after).uniform_(generator=self._generator)
         return (uniform[:, before : before + units] < probability).to(probability.dtype)
-
-
-OwnStates = KernelSampler  # deprecated
-TorchStates = TorchSampler  # deprecated
 
 
 class _SeedSequence:

@@ -34,7 +34,6 @@ class PlainContrastiveDivergence(FlatObjective[BinarySampler]):
         chains: int = 0,
         sampled: bool = False,
         track_reconstruction: bool = True,
-        watched: bool = True,  # deprecated
         weight_cost: float = 0.0,
         precision: Precision = "float32",
         seed: int = 0,
@@ -42,7 +41,6 @@ class PlainContrastiveDivergence(FlatObjective[BinarySampler]):
     ) -> None:
         super().__init__(rbm, noise or KernelSampler(seed))
         self._rbm, self._k, self._weight_cost = rbm, k, weight_cost
-        track_reconstruction = track_reconstruction and watched  # deprecated
         self._sampled, self._watched = sampled, track_reconstruction or not chains
         self._products = torch.bfloat16 if precision == "bf16-mixed" else rbm.weight.dtype
         self._g_weight, self._g_visible, self._g_hidden = split_into_views(self._gradient, list(rbm.parameters()))

@@ -23,7 +23,6 @@ def warm_up(
     precision: Precision,
     *,
     images: bool = False,
-    pictures: bool = False,  # deprecated
     augmented: bool = False,
     only: Collection[str] = _DEFAULT_KERNELS,
 ) -> None:
@@ -34,12 +33,10 @@ def warm_up(
     Args:
         precision: Precision to compile the kernels for.
         images: Whether to also compile the kernels of convolutional networks.
-        pictures: Former name of `images`, deprecated.
         augmented: Whether to also compile the image augmentation kernels.
         only: Kernel groups to compile: "bytes" (loading uint8 data), "contrastive" (CD-1), "chains" (CD-k and PCD),
             "denoising", "pictures" (convolutional networks), or the name of an MLP activation such as "relu".
     """
-    images = images or pictures  # deprecated
     dtype = weight_dtype(precision)
     ones = Memory(torch.ones(1, dtype=dtype)).array
     for batch_dtype in (dtype, matmul_dtype(precision)):

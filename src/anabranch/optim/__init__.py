@@ -3,12 +3,10 @@
 from anabranch.optim.clipping import (
     clip,
     compute_total_norm,
-    length_of_parts,  # deprecated
 )
 from anabranch.optim.flat import FlatOptimizer, Momentum, Shapes
 from anabranch.optim.line_search import (
     Directions,
-    minimise,  # deprecated
     minimize,
 )
 from anabranch.optim.rule import DEFAULT_RULE, WEIGHT_DECAY, Decay, Rule, RuleName, Schedule
@@ -26,7 +24,5 @@ __all__ = [
     "Shapes",
     "clip",
     "compute_total_norm",
-    "length_of_parts",  # deprecated
-    "minimise",  # deprecated
     "minimize",
 ]

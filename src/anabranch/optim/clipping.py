@@ -46,6 +46,3 @@ def combine_norms(parts: Sequence[Tensor]) -> Tensor:
     norms = compute_norms(parts)
     total_norm: Tensor = torch.linalg.vector_norm(norms)
     return total_norm
-
-
-length_of_parts = compute_total_norm  # deprecated

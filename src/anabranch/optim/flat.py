@@ -20,7 +20,6 @@ from anabranch.optim.partition import Cuts, Partition, divide_weights
 from anabranch.optim.schedules import SCHEDULE_KEYS, Schedules
 from anabranch.optim.settings import RuleSettings
 from anabranch.optim.stored import PER_WEIGHT, SETTINGS_KEY, UserSettings
-from anabranch.utils.deprecation import with_deprecated_names
 from anabranch.utils.torch_compat import add_to_each
 
 Shapes = Sequence[torch.Size]
@@ -53,7 +52,6 @@ class Momentum:
     coefficient: float
 
 
-@with_deprecated_names()
 class FlatOptimizer:
     """A torch optimizer over one flat tensor, with its schedules. See `Rule.build` for the arguments.
 
@@ -134,8 +132,6 @@ class FlatOptimizer:
         """
         return self.learning_rate if self._rule.name == "sgd" else 1.0
 
-    worth = step_scale  # deprecated
-
     @property
     def has_cheap_step(self) -> bool:
         """Whether an optimizer step is cheap compared with computing the gradient.
@@ -143,8 +139,6 @@ class FlatOptimizer:
         This is true for SGD without Nesterov momentum.
         """
         return self._rule.name == "sgd" and not self._rule.nesterov
-
-    is_light = has_cheap_step  # deprecated
 
     @property
     def momentum(self) -> Momentum | None:
@@ -343,8 +337,6 @@ class FlatOptimizer:
         trial._load_state(self._get_state())
         trial.step(gradient)
         return weights
-
-    would_make = preview_step  # deprecated
 
     def _make_trial(self, weights: Tensor) -> "FlatOptimizer":
         return FlatOptimizer(self._rule, weights, self._shapes, self._length)

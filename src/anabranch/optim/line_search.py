@@ -50,9 +50,6 @@ def minimize(cost: Cost, weights: Tensor, iterations: int, directions: Direction
     return costs
 
 
-minimise = minimize  # deprecated
-
-
 def check_gradient(cost: float, *, finite: bool) -> None:
     """Raise `DivergedError` if the gradient is infinite or NaN although the loss is finite.
 

@@ -4,13 +4,11 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from anabranch.optim.clipping import NormFunction, clip, compute_total_norm, length_of_parts
-from anabranch.optim.flat import AHEAD, FlatOptimizer, Momentum, Shapes
+from anabranch.optim.clipping import NormFunction
+from anabranch.optim.flat import FlatOptimizer, Shapes
 from anabranch.optim.settings import WEIGHT_DECAY, Decay, RuleName, RuleSettings, Schedule
 
 __all__ = ["DEFAULT_RULE", "WEIGHT_DECAY", "Decay", "Rule", "RuleName", "Schedule"]
-__all__ += ["AHEAD", "FlatOptimizer", "Momentum", "NormFunction", "Shapes"]  # deprecated import path
-__all__ += ["clip", "compute_total_norm", "length_of_parts"]  # deprecated import path
 
 
 @dataclass(frozen=True)

@@ -104,8 +104,6 @@ class TorchOptimizers(FlatOptimizer):
         """False, because the step is never fused with the backward pass."""
         return False
 
-    worth, is_light = step_scale, has_cheap_step  # deprecated
-
     def step_in_parts(self, weights: list[Tensor], gradients: list[Tensor]) -> bool:  # noqa: ARG002
         """Return False, because only `step` is supported."""
         return False

@@ -19,7 +19,6 @@ from anabranch.strategies.registry.parser import (
 )
 from anabranch.strategies.sync.choice import Choice, Conditions, choose, choose_probe, choose_trial, guess_link
 from anabranch.training.outer_settings import OUTER_OPTIONS
-from anabranch.utils.option_names import to_standard_name, to_standard_value
 from anabranch.utils.platforms import quote_argument
 
 SGD = Rule("sgd")
@@ -121,8 +120,8 @@ def list_compared(measured: MeasuredSteps) -> dict[str, tuple[ParsedStrategy, Co
         except UsageError:  # an object, which only its name describes
             continue
         options = with_period(parsed, each.period).options
-        words = [word for name, value in options.items() for word in to_option_arguments(to_standard_name(name), value)]
-        parsed = parse_strategy(" ".join([to_standard_value("strategy", parsed.name), *map(quote_argument, words)]))
+        words = [word for name, value in options.items() for word in to_option_arguments(name, value)]
+        parsed = parse_strategy(" ".join([parsed.name, *map(quote_argument, words)]))
         compared.setdefault(parsed.label, (parsed, each))
     return compared
 

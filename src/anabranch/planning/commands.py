@@ -28,7 +28,6 @@ from anabranch.strategies.registry.declaration import declared_flags, get_capabi
 from anabranch.strategies.registry.parser import ParsedStrategy
 from anabranch.training.config.model import RANDOM_WEIGHTS, ModelDescription
 from anabranch.training.config.resolution import SITE_CHECKPOINT_SECONDS
-from anabranch.utils.option_names import to_standard_value
 
 DATA, COORDINATOR, MODEL = "DATA", "HOST:29400", "MODULE:FUNCTION"
 """The placeholders for the options that a plan was not given."""
@@ -167,12 +166,12 @@ class Job:
         """Yield each site's command, which adds the way to the job to its `training` options."""
         chosen, needed = self.count_connections(min(share.topology.size for share in shares))
         prefix = f"env {CONNECTIONS}={min(needed, MAX_CONNECTIONS)} " if needed > chosen > 0 else ""
-        required = ["--min-replicas", len(shares)]
+        required = ["--min-sites", len(shares)]
         if get_capabilities(strategy).exchange.sites == "elastic":  # The others train on while a site rejoins.
             required = [
                 "--start-sites",
                 len(shares),
-                "--min-sites" if self.split else "--min-replicas",
+                "--min-sites",
                 len(shares) - 1,
             ]
         names = name_sites([each.batch for each in shares], is_split=bool(self.split))
@@ -243,7 +242,7 @@ class Job:
             yield from ("--strategy", self.split.name, *self.split.words, "--split-batches")
             return
         capabilities, flags = get_capabilities(strategy), declared_flags(type(strategy))
-        yield from ("--strategy", to_standard_value("strategy", parsed.name), *parsed.words)
+        yield from ("--strategy", parsed.name, *parsed.words)
         for name in ("every", "local_after"):  # `train` would choose these for the length of the data.
             if name in flags and name not in parsed.options and (value := getattr(strategy, flags[name])) is not None:
                 yield from (f"--{name.replace('_', '-')}", value)

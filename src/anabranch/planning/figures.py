@@ -7,8 +7,6 @@ MARGIN = 0.01
 """The uncertainty of a loss penalty, which covers the errors of the law in `loss.py` on runs left out of its fit."""
 NEAR_TIE = 0.05
 """The fraction by which two times must differ for a plan to point it out."""
-SPLIT_NOTICE = "The recommended row splits its batches"
-"""The start of the notice about such a plan."""
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ from anabranch.planning.alternatives import (
 )
 from anabranch.planning.candidates import list_compared, parse_strategies
 from anabranch.planning.commands import Job, name_model
-from anabranch.planning.figures import SPLIT_NOTICE, PlanSite, rank_row
+from anabranch.planning.figures import PlanSite, rank_row
 from anabranch.planning.homes import SiteRates, list_values, parse_price, parse_rate, repeat_for_sites
 from anabranch.planning.machines import Machines, describe_machines
 from anabranch.planning.measured_steps import read_measured_steps
@@ -29,7 +29,6 @@ from anabranch.planning.result import Plan
 from anabranch.planning.search import list_searched
 from anabranch.planning.sites import name_sites
 from anabranch.planning.topology import RelayLink
-from anabranch.planning.verdict import find_best
 from anabranch.planning.workers import find_slowest, find_smallest
 from anabranch.simulation.cluster import Cluster, checks
 from anabranch.sites import Coordinator, is_relay_address, parse_relay_address
@@ -191,7 +190,7 @@ def plan(
     )
     if (tokens is None) == (steps is None):
         raise UsageError(
-            f"A plan needs one budget. Pass either {flag('tokens')} or {flag('steps', verbatim=True)}. Language models "
+            f"A plan needs one budget. Pass either {flag('tokens')} or {flag('steps')}. Language models "
             f"often train on 20 tokens per parameter, which is {flag('tokens', '20B')} for a 1B model."
         )
     budget = _parse_budget("steps" if tokens is None else "tokens", steps if tokens is None else tokens)
@@ -232,21 +231,7 @@ def plan(
     groups = [{label: parsed} for label, parsed in named.items()] or [*map(parse_strategies, list_searched(num_steps))]
     if job.has_sites and not named:
         groups.append(parse_strategies([AUTO]))
-    result = _make_plan(planner, machines, groups, remarks, is_sorted=strategies is None, has_curves=curves)
-    if (best := find_best(result)) is None or not best.shares:
-        return result
-    notice(text := _describe_split_keys(result))
-    return replace(result, notes=(*result.notes, text))
-
-
-def _describe_split_keys(result: Plan) -> str:
-    """Return what differs for programs that were written for added batches, which all rows of release 0.5 had."""
-    at_equal_loss = result.site_speedup_at_equal_loss
-    return (
-        f"{SPLIT_NOTICE}, so site_speedup compares equal steps. The key "
-        f"site_speedup_at_equal_loss is {'unknown' if at_equal_loss is None else f'{at_equal_loss:.2f}'}. For commands "
-        "that fix each site's data, accumulation and outer settings, plan another strategy than auto."
-    )
+    return _make_plan(planner, machines, groups, remarks, is_sorted=strategies is None, has_curves=curves)
 
 
 def _make_plan(

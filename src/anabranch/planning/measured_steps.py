@@ -9,6 +9,7 @@ from statistics import fmean
 from typing import Any
 
 from anabranch.errors import UsageError, flag
+from anabranch.migrations.experiments import upgrade_comparison
 from anabranch.planning.loss import LossCost
 from anabranch.training.run_directory import read_json, unreadable_error
 from anabranch.utils.platforms import quote_argument
@@ -66,7 +67,7 @@ def read_measured_steps(comparison: Any) -> MeasuredSteps:
     if not (key := next((key for key in ("error", "loss") if f"target_{key}" in content), None)):
         raise UsageError(f"{path} ranks by log-likelihood, and has no steps to a target. Remove {flag('comparison')}.")
     try:
-        return _convert(content, key)
+        return _convert(upgrade_comparison(content), key)
     except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
         raise unreadable_error(path, remedy) from error
 

@@ -20,7 +20,6 @@ __all__ = [
     "load_cluster",
     "predict_collective",
 ]
-__all__ += ["TransformerSizes", "choose_layout", "profile_model"]  # deprecated import path
 
 export_lazily(
     __name__,
@@ -30,8 +29,5 @@ export_lazily(
         "simulation.parallelism.memory": "MemoryEstimate",
         "simulation.parallelism.step": "StepEstimate estimate_step",
         "simulation.profiles.profile": "ModelProfile",
-        "planning.layout_search": "choose_layout",
-        "planning.model_sources": "profile_model",
-        "planning.transformer_profile": "TransformerSizes",
     },
 )

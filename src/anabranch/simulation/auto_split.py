@@ -18,7 +18,7 @@ DEFAULT_CLUSTER_NAME = "laptop"
 
 def is_auto_parallel(config: Config) -> bool:
     """Return whether `--model-parallel` is "auto", so that a parallelism plan still has to be chosen."""
-    return config.parallel.split == "auto"
+    return config.parallel.model_parallel == "auto"
 
 
 def resolve_auto_for_training(config: Config, cluster: str | None) -> Config:
@@ -65,8 +65,8 @@ def resolve_auto_for_simulation(
     """
     if len(counts) != 1:
         raise UsageError(
-            f"{flag('split')} auto needs a single process count, but {flag('workers')} lists {len(counts)}. Pass "
-            f"only one count, as in {flag('workers')} 8."
+            f"{flag('model_parallel')} auto needs a single process count, but {flag('workers')} lists {len(counts)}. "
+            f"Pass only one count, as in {flag('workers')} 8."
         )
     requested = config.with_options(workers=counts[0])
     chosen = choose_plan_for_config(requested, counts[0], cluster, per_node, None)

@@ -25,7 +25,7 @@ from anabranch.utils.notices import Notice
 from anabranch.utils.status import hiding_status
 
 # These options describe the inside of a worker, so the baseline keeps them.
-_WORKER_OPTIONS = ("split", "cut", "microbatches", "recompute", "data_servers")
+_WORKER_OPTIONS = ("model_parallel", "parallelism", "microbatches", "recompute", "data_servers")
 
 
 def make_baseline_config(config: Config) -> Config:
@@ -34,13 +34,13 @@ def make_baseline_config(config: Config) -> Config:
     If steps are counted, that worker accumulates the minibatches of all workers, so that it sees the same examples.
     """
     worker_options = {name: config[name] for name in _WORKER_OPTIONS}
-    alone = replace(config, parallel=ParallelOptions(world="simulated", **worker_options), user_strategy=None)
+    alone = replace(config, parallel=ParallelOptions(backend="simulated", **worker_options), user_strategy=None)
     if config.training.max_steps is not None:
         alone = alone.with_options(accumulate=config.training.accumulate * config.parallel.workers)
     return alone.with_options(
         finetune_strategy=None,
         finetune_workers="all",
-        deal="shuffled",
+        partition="shuffled",
         stop="epochs",
         finetune_stop="epochs",
         patience=None,

@@ -15,7 +15,7 @@ from anabranch.models.meta import copy_to_meta, has_meta_weights
 from anabranch.models.parallel.layout import UNIT_ALIGNMENT, split_evenly
 from anabranch.models.parallel.network import SplitNetwork, StageCallback
 from anabranch.models.parallel.plan import compute_stage_costs
-from anabranch.objectives import Objective, Ready, Wrapped
+from anabranch.objectives import GradientReadyCallback, Objective, Wrapped
 from anabranch.objectives.base import LossAndGradients, NetworkPart, OutputLoss
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.objectives.split import SplitBackPropagation
@@ -96,7 +96,7 @@ class ChargedObjective(Wrapped):
         self._time.elapse(self._get_step_seconds(batch, fused=False))
         return result
 
-    def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
+    def gradient_in_parts(self, batch: Batch, ready: GradientReadyCallback) -> tuple[float, Tensor]:
         """Compute the gradient, and simulate a backward pass that hands it to the callback `ready` in buckets.
 
         The buckets have equal sizes, and the last one is passed first.
@@ -287,7 +287,7 @@ def get_remaining_load(load: Load, objective: Objective) -> Load:
         return Load("autograd", local_parameters, 0, 0)
     share = local_parameters / load.parameters
     return replace(
-        load, parameters=local_parameters, flop=round(load.flop * share), activities=round(load.activities * share)
+        load, parameters=local_parameters, flop=round(load.flop * share), activations=round(load.activations * share)
     )
 
 

@@ -12,7 +12,7 @@ from anabranch.comm.costs import KINDS, Ledger
 from anabranch.comm.simulated import SimulatedCommunicator
 from anabranch.errors import UsageError, flag
 from anabranch.models.parallel.network import SplitNetwork
-from anabranch.models.parallel.plan import Cut, SplitPlan, build_split_plan, count_rank_parameters
+from anabranch.models.parallel.plan import Parallelism, SplitPlan, build_split_plan, count_rank_parameters
 from anabranch.objectives import Precision
 from anabranch.objectives.numerics import Numerics
 from anabranch.objectives.split import SplitBackPropagation
@@ -34,13 +34,13 @@ class ReplicaLayout:
 
     Attributes:
         ranks: Number of ranks across which the network is partitioned.
-        cut: Type of parallelism: "units" (tensor), "layers" (pipeline) or "examples" (hybrid).
+        parallelism: Type of parallelism: "tensor", "pipeline" or "hybrid".
         microbatches: Number of microbatches per minibatch.
         recompute: Whether activations are recomputed in the backward pass to save memory.
     """
 
     ranks: int
-    cut: Cut = "units"
+    parallelism: Parallelism = "tensor"
     microbatches: int = 1
     recompute: bool = False
 
@@ -86,7 +86,7 @@ def simulate_step_time(
         per_node: Number of ranks on each node. Default: one per core.
         precision: Precision of the computation.
     """
-    split_plan = build_split_plan(network, (width,), layout.ranks, layout.cut)
+    split_plan = build_split_plan(network, (width,), layout.ranks, layout.parallelism)
     reliable_cluster = replace(cluster, failures=())  # Failures are irrelevant to the time of a single step.
     context = SimulationContext(
         reliable_cluster, 1, per_node, {_TASK: Load("autograd", 0, 0, 0)}, precision, split=layout.ranks

@@ -7,12 +7,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-import tomli_w
-
 from anabranch.comm.costs import Ledger
 from anabranch.data import Dataset
 from anabranch.errors import Interrupted, PeerLost, UsageError, flag
 from anabranch.kernels.products import PLAIN
+from anabranch.migrations.options import upgrade_options
 from anabranch.simulation.baseline import add_baseline, make_baseline_config, time_baseline
 from anabranch.simulation.cluster import Cluster, to_toml
 from anabranch.simulation.cluster.toml import matches_saved_cluster
@@ -30,8 +29,8 @@ from anabranch.simulation.trace import write_trace
 from anabranch.training.callbacks.progress import Display, make_display
 from anabranch.training.checkpoint.manager import load_virtual_times
 from anabranch.training.config.resolution import resolve_strategy
-from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
-from anabranch.training.config.tables import to_toml_tables
+from anabranch.training.config.schema import OPTION_DECLARATIONS, STORED_FACTS, Config
+from anabranch.training.config.tables import to_toml as to_options_toml
 from anabranch.training.inputs.data import load_data
 from anabranch.training.inputs.vocabulary import fit_vocabulary
 from anabranch.training.resolve import resolve
@@ -156,9 +155,9 @@ class Sweep:
         started = self.directory.find_runs()
         if started:
             stored = load_run_config(started[0])
-            config = inherit_settings(config, stored, ["rules", "dtype"])
-            if stored.training.steps == "plain":  # the only behavior of earlier releases
-                config = config.with_options(steps="plain")
+            config = inherit_settings(config, stored, ["dtype", *STORED_FACTS])
+            if stored.training.defaults == "plain":
+                config = config.with_options(defaults="plain")
         config = fit_vocabulary(config, config.data.data)
         dataset = load_data(config, next((note for run in started if (note := run.read_data_record())), None))
         if self.target_error is not None and not dataset.classes:
@@ -207,11 +206,11 @@ class Sweep:
     ) -> list[tuple[ResolvedRun, SimulationContext]]:
         runs = []
         has_one_backend = all(speed.matmul in (None, PLAIN) for speed in self.cluster.compute)
-        if self.timing_only and has_one_backend and config.training.products == "auto":
-            config = config.with_options(products=PLAIN)  # Timing the backends takes seconds, and would change nothing.
+        if self.timing_only and has_one_backend and config.training.matmul == "auto":
+            config = config.with_options(matmul=PLAIN)  # Timing the backends takes seconds, and would change nothing.
         for workers in counts:
             run = resolve(
-                config.with_options(workers=workers, world="simulated", out=""), dataset, count_usable_cores()
+                config.with_options(workers=workers, backend="simulated", out=""), dataset, count_usable_cores()
             )
             config = config.with_options(dtype=run.numerics.precision)  # All runs must use the same precision.
             context = make_simulation_context(run, self.cluster, self.tasks_per_node)
@@ -274,7 +273,7 @@ class Sweep:
         stored = read_json(path, f"Start again in another directory, or delete {self.folder}.", keys=())
         if stored is None or find_changed_settings(stored, self._sweep_settings):
             raise make_mismatch_error(path)
-        for name in find_changed_settings(stored, _get_timing_settings(config)):
+        for name in find_changed_settings(upgrade_options(stored), _get_timing_settings(config)):
             raise UsageError(
                 f"The runs in {self.folder} used a different {flag(name)}, which affects their timing. Use the same "
                 "value, or a different --out."
@@ -287,7 +286,7 @@ class Sweep:
     def _write_conditions(self, config: Config) -> None:
         write_text(self.directory.cluster, to_toml(self.cluster))
         write_text(self.directory.conditions, json.dumps(self._sweep_settings | _get_timing_settings(config)))
-        write_text(self.directory.options, tomli_w.dumps(to_toml_tables(config)))
+        write_text(self.directory.options, to_options_toml(config))
         if not self.directory.environment.exists():
             write_json(self.directory.environment, collect_environment())
 
@@ -303,7 +302,7 @@ class Sweep:
 def _get_timing_settings(config: Config) -> dict[str, Any]:
     """Return the options in `config` that affect how long training takes but not the trained model.
 
-    Settings with default values are returned as None, because sweeps of earlier releases did not store them.
+    Settings with default values are returned as None, like those that a stored sweep lacks.
     """
     names, defaults = [name for name, terms in OPTION_DECLARATIONS.items() if terms.timing], Config()
     return {name: None if config[name] == defaults[name] else config[name] for name in names}

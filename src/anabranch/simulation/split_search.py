@@ -20,7 +20,13 @@ from torch import nn
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import broadcast_text
 from anabranch.errors import UsageError, flag
-from anabranch.models.parallel.plan import CUTS, SplitPlan, build_split_plan, compute_stage_costs, count_rank_parameters
+from anabranch.models.parallel.plan import (
+    PARALLELISMS,
+    SplitPlan,
+    build_split_plan,
+    compute_stage_costs,
+    count_rank_parameters,
+)
 from anabranch.objectives import Precision
 from anabranch.objectives.feedforward import is_sigmoid_mlp
 from anabranch.simulation.allreduce import with_allreduce
@@ -34,8 +40,7 @@ from anabranch.simulation.replica import ReplicaLayout, build_meta_network, coun
 from anabranch.training.config.checks import check_minimums
 from anabranch.training.config.schema import Config, ParallelOptions
 from anabranch.training.roofline import trace_matmuls
-from anabranch.utils.formatting import format_count, format_duration, format_memory_size
-from anabranch.utils.option_names import to_standard_value
+from anabranch.utils.formatting import format_bytes, format_count, format_duration
 
 MICROBATCHES = (1, 2, 4, 8, 16)
 """The numbers of microbatches to try for pipeline parallelism."""
@@ -57,10 +62,10 @@ class ParallelPlan:
 
     def __str__(self) -> str:
         """Describe the plan, as in "4 replicas of 2 ranks with tensor parallelism"."""
-        ranks, cut, microbatches = self.layout.ranks, self.layout.cut, self.layout.microbatches
+        ranks, parallelism, microbatches = self.layout.ranks, self.layout.parallelism, self.layout.microbatches
         if ranks == 1:
             return f"{format_count(self.replicas, 'replica')} of 1 rank"
-        features = [f"{to_standard_value('cut', cut)} parallelism"]
+        features = [f"{parallelism} parallelism"]
         if microbatches > 1:
             features.append(f"{microbatches} microbatches")
         if self.layout.recompute:
@@ -232,8 +237,8 @@ def choose_plan(job: PlanningProblem) -> PlanChoice:
     if not within_memory:
         smallest = min(feasible, key=job.estimate_memory)
         raise UsageError(
-            f"No parallelism plan fits into {format_memory_size(job.memory)} per process. The smallest, "
-            f"{smallest.plan}, needs {format_memory_size(job.estimate_memory(smallest))} for weights, gradients and "
+            f"No parallelism plan fits into {format_bytes(job.memory)} per process. The smallest, "
+            f"{smallest.plan}, needs {format_bytes(job.estimate_memory(smallest))} for weights, gradients and "
             "optimizer state. Give each process more memory, or use a smaller network."
         )
     costs = [
@@ -281,19 +286,19 @@ def generate_plan_candidates(job: PlanningProblem, reasons: list[str] | None = N
         replicas = job.processes // ranks
         if job.processes % ranks or replicas > job.batch:
             continue
-        for cut in CUTS:
+        for parallelism in PARALLELISMS:
             try:
-                split_plan = build_split_plan(job.network, (job.width,), ranks, cut)
+                split_plan = build_split_plan(job.network, (job.width,), ranks, parallelism)
             except UsageError as error:
                 if reasons is not None:
                     reasons.append(error.marked)
                 continue
-            if cut == "examples" and not any(cell.shared for stage in split_plan.stages for cell in stage.layers):
+            if parallelism == "hybrid" and not any(cell.shared for stage in split_plan.stages for cell in stage.layers):
                 continue  # With only fully connected layers, hybrid parallelism equals tensor parallelism.
-            for microbatches in MICROBATCHES if cut == "layers" else (1,):
+            for microbatches in MICROBATCHES if parallelism == "pipeline" else (1,):
                 if microbatches <= job.get_replica_batch_size(replicas):
                     yield _make_model_parallel_candidate(
-                        job, ParallelPlan(replicas, ReplicaLayout(ranks, cut, microbatches)), split_plan
+                        job, ParallelPlan(replicas, ReplicaLayout(ranks, parallelism, microbatches)), split_plan
                     )
 
 
@@ -400,10 +405,7 @@ def describe_choice(choice: PlanChoice) -> str:
     if other:
         return f"{sentence}; {other.plan}: {_describe_cost(other)}"
     if choice.too_large:
-        return (
-            f"{sentence}; the full network would need {format_memory_size(choice.too_large)} per process and does not "
-            "fit"
-        )
+        return f"{sentence}; the full network would need {format_bytes(choice.too_large)} per process and does not fit"
     return f"{sentence}. Model parallelism is not possible. {choice.uncut.rstrip('.')}" if choice.uncut else sentence
 
 
@@ -438,7 +440,9 @@ def choose_plan_for_config(
     try:
         network, width = build_meta_network(config.model, precision)
     except UsageError as error:
-        raise UsageError(f"{error.marked.rstrip('.')}. Alternatively, set {flag('split')} to a number.") from error
+        raise UsageError(
+            f"{error.marked.rstrip('.')}. Alternatively, set {flag('model_parallel')} to a number."
+        ) from error
     memory_limit = (
         {} if memory is None else {"memory": memory / Placement(cluster.nodes, processes, per_node).max_per_node}
     )
@@ -457,8 +461,8 @@ def apply_plan(config: Config, chosen: PlanChoice) -> Config:
     layout, batch = parallel_plan.layout, (config.training.batch_size or 0) * parallel_plan.layout.ranks
     return config.with_options(
         workers=parallel_plan.replicas,
-        split=layout.ranks,
-        cut=layout.cut,
+        model_parallel=layout.ranks,
+        parallelism=layout.parallelism,
         microbatches=layout.microbatches,
         batch_size=batch,
     )
@@ -466,7 +470,7 @@ def apply_plan(config: Config, chosen: PlanChoice) -> Config:
 
 def get_plan_options(config: Config) -> dict[str, Any]:
     """Return the values of the options that the parallelism planner sets in `config`."""
-    return {name: config[name] for name in ("workers", "split", "cut", "microbatches", "batch_size")}
+    return {name: config[name] for name in ("workers", "model_parallel", "parallelism", "microbatches", "batch_size")}
 
 
 def broadcast_plan(config: Config, comm: Communicator) -> Config:
@@ -491,31 +495,31 @@ def _check_supported_options(config: Config) -> None:
     check_minimums(config)
     if parallel.strategy != _STRATEGY:
         raise UsageError(
-            f"{flag('split')} auto assumes that gradients are averaged in every step, but {flag('strategy')} is "
-            f"{parallel.strategy}. Use {flag('strategy')} {_STRATEGY}, or set {flag('split')} to a number."
+            f"{flag('model_parallel')} auto assumes that gradients are averaged in every step, but {flag('strategy')} "
+            f"is {parallel.strategy}. Use {flag('strategy')} {_STRATEGY}, or set {flag('model_parallel')} to a number."
         )
     if options := [flag(name) for name in parallel.explicit_strategy_options()]:
         raise UsageError(
-            f"{flag('split')} auto cannot predict the cost of {', '.join(options)}. Remove these options, or set "
-            f"{flag('split')} to a number."
+            f"{flag('model_parallel')} auto cannot predict the cost of {', '.join(options)}. Remove these options, or "
+            f"set {flag('model_parallel')} to a number."
         )
-    if (parallel.cut, parallel.microbatches) != (defaults.cut, defaults.microbatches):
+    if (parallel.parallelism, parallel.microbatches) != (defaults.parallelism, defaults.microbatches):
         raise UsageError(
-            f"{flag('split')} auto also chooses {flag('cut')} and {flag('microbatches')}, so they cannot be set by "
-            f"hand. Remove these options, or set {flag('split')} to a number."
+            f"{flag('model_parallel')} auto also chooses {flag('parallelism')} and {flag('microbatches')}, so they "
+            f"cannot be set by hand. Remove these options, or set {flag('model_parallel')} to a number."
         )
     if parallel.recompute:
         raise UsageError(
-            f"{flag('split')} auto does not model the memory that {flag('recompute')} saves. Remove "
-            f"{flag('recompute')}, or set {flag('split')} to a number."
+            f"{flag('model_parallel')} auto does not model the memory that {flag('recompute')} saves. Remove "
+            f"{flag('recompute')}, or set {flag('model_parallel')} to a number."
         )
     if training.device != "cpu":
         raise UsageError(
-            f"{flag('split')} auto has a cost model only for CPUs, but {flag('device')} is {training.device}. "
-            f"Choose the number of ranks per worker yourself, as in {flag('split')} 2."
+            f"{flag('model_parallel')} auto has a cost model only for CPUs, but {flag('device')} is {training.device}. "
+            f"Choose the number of ranks per worker yourself, as in {flag('model_parallel')} 2."
         )
     if training.batch_size is None or training.batch_size < 1:
         raise UsageError(
-            f"{flag('split')} auto needs an explicit batch size to keep the global batch size constant. Set "
+            f"{flag('model_parallel')} auto needs an explicit batch size to keep the global batch size constant. Set "
             f"{flag('batch_size')} to the number of examples per process, such as 100."
         )

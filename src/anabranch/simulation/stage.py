@@ -335,7 +335,7 @@ def _select_speeds(cluster: Cluster, run: ResolvedRun, model: torch.nn.Module) -
     speeds = [speed for speed in cluster.compute if speed.matmul in (None, PLAIN)]
     if len(speeds) == len(cluster.compute):
         return cluster
-    backend = run.numerics.products
+    backend = run.numerics.matmul
     if backend != PLAIN and (isinstance(model, DBN | RBM) or find_fused_activation(model)):
         tuned = [speed for speed in cluster.compute if speed.matmul not in (None, PLAIN)]
         speeds = sorted(tuned, key=lambda speed: speed.matmul != backend) + speeds
@@ -345,7 +345,9 @@ def _select_speeds(cluster: Cluster, run: ResolvedRun, model: torch.nn.Module) -
 def describe_unmodeled_costs(run: ResolvedRun, cluster: Cluster) -> str | None:
     """Return a notice for the user if the simulation ignores the time of something that the run does, else None."""
     parallel, notices = run.config.parallel, []
-    if (parallel.cut == "fsdp" and parallel.split != 1) or (parallel.recompute and run.model_parallel_size == 1):
+    if (parallel.parallelism == "fsdp" and parallel.model_parallel != 1) or (
+        parallel.recompute and run.model_parallel_size == 1
+    ):
         notices.append("The times are those of whole workers, without FSDP or recomputation. `plan` prices both.")
     if run.config.training.optimizer == "muon":
         notices.append("The times leave out Muon's orthogonalization, which is noticeable with few tokens per step.")

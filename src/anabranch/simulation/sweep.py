@@ -39,7 +39,7 @@ def add_speed_ups(rows: Sequence[Row]) -> list[Row]:
 
     The efficiency is the speed-up divided by the number of workers. Both values are None if a time is missing.
 
-    Rows without a baseline, as earlier releases stored them, are compared with the smallest worker count that has a
+    Rows without a baseline, as in some stored sweeps, are compared with the smallest worker count that has a
     time. They have an efficiency only if that count is 1.
     """
     workers = find_baseline_workers(rows)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from anabranch.comm.costs import KINDS, Span
+from anabranch.comm.costs import Span
 from anabranch.utils.files import write_bytes
 
 Event = dict[str, Any]
@@ -57,17 +57,6 @@ def serialize_trace(trace: dict[str, Any]) -> bytes:
     head = encode({key: value for key, value in trace.items() if key != "traceEvents"})
     events = ",\n".join(map(encode, trace["traceEvents"]))
     return f'{head[:-1]},"traceEvents":[\n{events}\n]}}\n'.encode()
-
-
-def sum_seconds_by_rank(trace: dict[str, Any]) -> dict[int, dict[str, float]]:
-    """Return the total seconds that each rank spent computing, communicating and waiting, according to `trace`."""
-    result: dict[int, dict[str, float]] = {}
-    for event in trace["traceEvents"]:
-        if event["name"] == "thread_name":
-            result[event["tid"]] = dict.fromkeys(KINDS, 0.0)
-        if event["ph"] == "X":
-            result[event["tid"]][event["cat"]] += event["dur"] / 1e6
-    return result
 
 
 def _make_metadata_events(nodes: Sequence[int]) -> list[Event]:

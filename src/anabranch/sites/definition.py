@@ -13,12 +13,12 @@ from functools import cached_property
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.utils.option_names import to_standard_name
+from anabranch.migrations.config import upgrade_definition
 
 Scalar = str | int | float | bool | None
 Property = str | list[float]
 
-DEFINITION_FORMAT = 1
+DEFINITION_FORMAT = 2
 LOCAL = "(local)"
 """The value of an option that stands for code or for a path. Each site must name its own."""
 
@@ -78,13 +78,15 @@ class JobDefinition:
             content = dict(json.loads(text))
         except (ValueError, TypeError, RecursionError):
             raise make_definition_error("it is not a JSON object") from None
-        if content.get("format") != DEFINITION_FORMAT or content.keys() != set(_FIELDS):
+        if content.get("format") not in range(1, DEFINITION_FORMAT + 1) or content.keys() != set(_FIELDS):
             raise make_definition_error(f"it does not have format {DEFINITION_FORMAT}")
         _check_entries(content, "options", _MAX_OPTIONS, _is_scalar)
         _check_entries(content, "settings", MAX_ENTRIES, _is_text)
         _check_entries(content, "properties", MAX_ENTRIES, _is_property)
         if not isinstance(content["preparation"], dict | None):
             raise make_definition_error("its preparation is not a JSON object")
+        if content["format"] < DEFINITION_FORMAT:
+            content = upgrade_definition(content)
         return cls(content["options"], content["settings"], content["properties"], content["preparation"])
 
     def to_json(self) -> dict[str, Any]:
@@ -104,7 +106,7 @@ class JobDefinition:
     @property
     def min_sites(self) -> Scalar:
         """The number of sites below which the job waits."""
-        return self.options.get("min_replicas", 1)
+        return self.options.get("min_sites", 1)
 
     @property
     def splits(self) -> bool | None:
@@ -137,7 +139,7 @@ def is_neutral_option(name: str, value: object, optimizer: object = None) -> boo
     """Return whether the option `name` has no effect with that `value`, so that a list for people can omit it."""
     if name == "momentum" and optimizer == "sgd":  # SGD has momentum by default, so 0 is a choice.
         return False
-    return (to_standard_name(name), value) in _NEUTRAL_VALUES.items()
+    return (name, value) in _NEUTRAL_VALUES.items()
 
 
 def parse_choice(text: str) -> dict[str, Scalar]:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from torch import Tensor
 
@@ -40,9 +40,7 @@ from anabranch.sites.protocol.rounds import Committed, Proposal, RoundProtocol
 from anabranch.sites.protocol.state_transfer import Received
 from anabranch.sites.protocol.transfer import Replay, State
 from anabranch.sites.settings import SiteSettings
-from anabranch.sites.settings import check_site_options as check_site_options  # deprecated
 from anabranch.sites.system import WaitClock
-from anabranch.sites.transport.direct.store_client import OLDER_SITES
 from anabranch.utils.awake import WakeLock
 from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
 from anabranch.utils.launch_info import is_hosted
@@ -597,26 +595,6 @@ class Membership:
                 self._hooks.rescue()
             raise
 
-    def max_over_site(self, *numbers: int) -> list[int]:  # deprecated
-        """Call `SiteProcesses.max`."""
-        return self.processes.max(*numbers)
-
-    def sum_over_site(self, *numbers: float) -> list[float]:  # deprecated
-        """Call `SiteProcesses.sum`."""
-        return self.processes.sum(*numbers)
-
-    def join_copies(self, x: Tensor) -> None:  # deprecated
-        """Call `SiteProcesses.join_copies`."""
-        self.processes.join_copies(x)
-
-    if not TYPE_CHECKING:  # The type checker should still find misspelled names.
-
-        def __getattr__(self, name: str) -> Any:  # deprecated
-            """Find the methods that are now those of `board`."""
-            if name.startswith("_") or not hasattr(JobBoard, name):
-                return object.__getattribute__(self, name)
-            return getattr(self.board, name)
-
     def _find_replay(self) -> Replay | None:
         """Return the next round that this site must apply to catch up with the job, or None if it follows none."""
         if self.is_following and self.position != self._followed:  # A saved state was loaded meanwhile.
@@ -725,7 +703,7 @@ class Membership:
                 show(" ".join([f"Waiting for {missing}.", *self._describe_departures()]))
                 if self.protocol.client.status.missing and not is_hosted():
                     least = self.settings.count_needed(self.protocol.client.job or Job())
-                    kind = "min" if least == self.settings.min_replicas else "start"
+                    kind = "min" if least == self.settings.min_sites else "start"
                     option = f"--{kind}-sites, or {kind}_sites in Python"
                     self._report(f"The job needs {format_count(least, 'site')} ({option}).")
                 if saves:
@@ -789,8 +767,6 @@ class Membership:
 
     def _show_warnings(self) -> None:
         admission = self.protocol.admission
-        if self.protocol.client.has_older_sites:
-            admission.warn("release", True, OLDER_SITES)
         if self.protocol.client.slowdown > 1:
             admission.warn("load", True, OVERLOADED)
         while admission.warnings:

@@ -56,15 +56,15 @@ def find_coordinator(
     return relay or Coordinator.find(address)
 
 
-def check_site_options(name: object, min_replicas: object, deadline: object, start_sites: object = None) -> None:
+def check_site_options(name: object, min_sites: object, deadline: object, start_sites: object = None) -> None:
     """Raise a `UsageError` if an option for multi-site training is invalid. None is always valid.
 
-    `name` is the name of this site, `min_replicas` is the number of sites below which training waits, and `deadline` is
+    `name` is the name of this site, `min_sites` is the number of sites below which training waits, and `deadline` is
     the number of seconds to wait for a slow site. `start_sites` is a minimum for the start only.
     """
     if name is not None and not (isinstance(name, str) and SITE_NAME.fullmatch(name)):
         raise UsageError(f"{flag('site')} must be up to 100 letters, digits and the signs . _ - / : @, got {name!r}.")
-    for option, count in (("min_replicas", min_replicas), ("start_sites", start_sites)):
+    for option, count in (("min_sites", min_sites), ("start_sites", start_sites)):
         if count is not None and not (type(count) is int and 1 <= count < 1 << 31):
             raise UsageError(f"{flag(option)} must be an integer of at least 1, got {count!r}.")
     if deadline is not None and not (isinstance(deadline, int | float) and deadline > 0):
@@ -100,7 +100,7 @@ class SiteSettings:
         coordinator: The key-value store or the relay through which the sites find each other.
         site: ID of the site, from `make_site_id`.
         shared_settings: Settings that must be equal on all sites, by the name under which an error reports them.
-        min_replicas: Number of sites below which the job waits.
+        min_sites: Number of sites below which the job waits.
         deadline: Seconds that a round waits for a slow site, or None to wait as long as it makes progress.
         site_rank: Rank of this process within its site.
         needs_equal_sites: Whether all sites must have as many processes as this one, and hold the model alike.
@@ -122,7 +122,7 @@ class SiteSettings:
     coordinator: Coordinator | Relay
     site: str
     shared_settings: Mapping[str, str]
-    min_replicas: int = 1
+    min_sites: int = 1
     deadline: float | None = None
     site_rank: int = 0
     needs_equal_sites: bool = False
@@ -141,7 +141,7 @@ class SiteSettings:
 
     def count_needed(self, job: Job) -> int:
         """Return the number of sites below which `job` waits now."""
-        return self.min_replicas if job.position.round else max(self.min_replicas, self.start_sites, job.start_sites)
+        return self.min_sites if job.position.round else max(self.min_sites, self.start_sites, job.start_sites)
 
     @property
     def site_size(self) -> int:
@@ -157,7 +157,7 @@ class SiteSettings:
             rest = hash_text(json.dumps(entries[_MAX_PUBLISHED:]))
             entries = [*entries[:_MAX_PUBLISHED], ("the hash of the remaining settings and parameters", rest)]
         settings = {shorten(name): shorten(value) for name, value in entries}
-        options = {**self.options, "min_replicas": self.min_replicas}
+        options = {**self.options, "min_sites": self.min_sites}
         return JobDefinition(options, settings, self.properties, self.preparation)
 
     @property
@@ -184,8 +184,8 @@ class SiteSettings:
             for name in job.settings.keys() ^ self.definition.settings.keys():
                 if not name.startswith(_PER_PARAMETER):
                     del differences[name]
-        if is_running and job.min_sites != self.min_replicas:
-            differences[_MIN_SITES] = format_difference(_MIN_SITES, self.min_replicas, job.min_sites)
+        if is_running and job.min_sites != self.min_sites:
+            differences[_MIN_SITES] = format_difference(_MIN_SITES, self.min_sites, job.min_sites)
         return explain_differences(differences, {_SIZE: _SIZE_REMEDY, _MIN_SITES: _MIN_SITES_REMEDY, **self.remedies})
 
 

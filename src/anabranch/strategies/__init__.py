@@ -1,16 +1,12 @@
 """Distributed training strategies, one module per algorithm, and the parameter server."""
 
-from anabranch._exports import export_lazily
 from anabranch.strategies.admm import ADMM
 from anabranch.strategies.allreduce import Allreduce
 from anabranch.strategies.async_local import AsyncLocal
 from anabranch.strategies.averaging import Averaging
 from anabranch.strategies.base import (
     ObjectiveWrapper,
-    Staged,  # deprecated
     Strategy,
-    as_it_is,  # deprecated
-    carry_out,  # deprecated
     identity_wrapper,
     run_task,
 )
@@ -32,7 +28,6 @@ from anabranch.strategies.runtime.monitor import (
     Journal,
     Monitor,
     NullJournal,
-    Silent,  # deprecated
     TaskState,
     Throughput,
 )
@@ -77,20 +72,14 @@ __all__ = [
     "Sandblaster",
     "Shard",
     "SignSGD",
-    "Silent",  # deprecated
     "SlowMo",
-    "Staged",  # deprecated
     "Stopping",
     "Strategy",
     "StreamingDiLoCo",
     "Task",
     "TaskState",
     "Throughput",
-    "as_it_is",  # deprecated
-    "carry_out",  # deprecated
     "identity_wrapper",
     "run_task",
     "strategy",
 ]
-
-export_lazily(__name__, {})  # the deprecated submodules, such as `own_pace`

@@ -25,7 +25,6 @@ import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING
 
 from torch import Tensor
 
@@ -79,14 +78,12 @@ class Averaging:
     )
     compress: str = compress_option()
     balance: bool = balance_option()
-    take_part: float = option(1.0, "fraction of the workers that train in each round", above=0, most=1, paper="C")
+    client_fraction: float = option(1.0, "fraction of the workers that train in each round", above=0, most=1, paper="C")
     proximal: float = option(
         0.0, "strength of the FedProx term, which pulls a worker towards the last average", least=0, paper="μ"
     )
     weight_by_examples: bool = weight_option()
     outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option("adding the mean update")  # noqa: RUF009
-    if TYPE_CHECKING:
-        client_fraction: float = 1.0  # `declared` adds this name for `take_part`
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -96,18 +93,18 @@ class Averaging:
             raise UsageError(
                 f"{flag('balance')} already weights each worker by its examples. Remove {flag('weight_by_examples')}."
             )
-        if self.balance and self.take_part < 1:
+        if self.balance and self.client_fraction < 1:
             raise UsageError(
-                f"{flag('balance')} cannot be combined with {flag('take_part')} below 1. Remove one of them."
+                f"{flag('balance')} cannot be combined with {flag('client_fraction')} below 1. Remove one of them."
             )
 
     def describe_exchange(self) -> Exchange:
         """Return what the workers exchange, and how often."""
         exchange = describe_rounds(self.every, self.compress, self.outer_optimizer).with_elastic_sites()
-        if self.balance or self.take_part != 1:
-            exchange = replace(exchange, site_conflict="balance" if self.balance else "take_part")
+        if self.balance or self.client_fraction != 1:
+            exchange = replace(exchange, site_conflict="balance" if self.balance else "client_fraction")
         steps = None if self.proximal else exchange.weight_steps
-        return replace(exchange, client_fraction=self.take_part, local_gradients=True, weight_steps=steps)
+        return replace(exchange, client_fraction=self.client_fraction, local_gradients=True, weight_steps=steps)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and average the updates of all ranks after each round."""
@@ -116,7 +113,7 @@ class Averaging:
         common = w.clone()  # W^i
         task.keep("weights", w)
         task.keep("common", common, copy_of=w, scope="replicated")
-        n_selected = max(1, round(self.take_part * comm.size))
+        n_selected = max(1, round(self.client_fraction * comm.size))
         gain = comm.size / n_selected  # unselected workers contribute zeros to the mean
 
         @lru_cache(1)

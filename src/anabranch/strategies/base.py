@@ -78,8 +78,3 @@ def run_task(strategy: Strategy, task: Task, comm: Communicator, journal: Journa
         pass
     keep_last_edits(task)
     journal.end()
-
-
-Staged = ObjectiveWrapper  # deprecated
-as_it_is = identity_wrapper  # deprecated
-carry_out = run_task  # deprecated

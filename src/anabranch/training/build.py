@@ -13,7 +13,6 @@ import torch
 from torch import nn
 
 from anabranch.data import Dataset
-from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.dataset import check_channels_first, infer_image_shape, warn_if_reshaped
 from anabranch.data.ranges import is_square
 from anabranch.data.sources import has_column_types
@@ -186,7 +185,7 @@ def call_without_weights(function: Callable[[], T]) -> T:
     return result
 
 
-def resolve_model(model: ModelDescription, dataset: Dataset, behavior: Behavior = CURRENT) -> ModelDescription:
+def resolve_model(model: ModelDescription, dataset: Dataset) -> ModelDescription:
     """Check that the model's sizes fit `dataset`, and return its description with any missing sizes filled in."""
     if model.is_convolutional:
         return resolve_cnn(model, dataset)
@@ -194,7 +193,7 @@ def resolve_model(model: ModelDescription, dataset: Dataset, behavior: Behavior 
         return resolve_language_model(model)
     if not model.is_built_in:
         return model
-    model = replace(model, sizes=model.sizes or _default_sizes(model, dataset, behavior))
+    model = replace(model, sizes=model.sizes or _default_sizes(model, dataset))
     _check_sizes(model, dataset)
     return model
 
@@ -322,14 +321,14 @@ def build_dbn_classifier(dbn: DBN, classes: int, dropout: float, seed: int) -> n
     return dbn.classifier(classes, dropout=dropout, generator=generator(_HEAD_SEED, seed))
 
 
-def _default_sizes(model: ModelDescription, dataset: Dataset, behavior: Behavior) -> tuple[int, ...]:
+def _default_sizes(model: ModelDescription, dataset: Dataset) -> tuple[int, ...]:
     width = dataset.train.width
     small = width < 256
     if model.kind == "mlp" and has_column_types(dataset):
         return width, *TABLE_MLP_SIZES, max(dataset.outputs, 1)
     if model.kind == "mlp":
         return width, 200 if small else 500, max(dataset.outputs, 1)
-    if behavior.table_layers and not _has_images(dataset):
+    if not _has_images(dataset):
         return width, *TABULAR_HIDDEN_SIZES
     return (width, 200, 200, 500) if small else (width, 500, 500, 2000)
 

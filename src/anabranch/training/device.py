@@ -15,7 +15,6 @@ from anabranch.objectives import Precision
 from anabranch.objectives.feedforward import find_fused_activation
 from anabranch.objectives.numerics import Numerics
 from anabranch.training.config.schema import Config, Device, DtypeOption
-from anabranch.training.config.tables import stored_config
 from anabranch.training.roofline import Matmuls, make_matmul_step, median_seconds
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils import gpus
@@ -75,7 +74,7 @@ def _choose_device(config: Config) -> Device:
 def _find_portable_obstacle(config: Config, device: torch.device) -> tuple[str, str]:
     needs = {
         "only language models and your own modules": config.model.description.is_built_in,
-        "only one worker in one process": (config.parallel.workers or 1) > 1 or config.parallel.split != 1,
+        "only one worker in one process": (config.parallel.workers or 1) > 1 or config.parallel.model_parallel != 1,
         "nothing in float64": config.training.dtype == "float64",
     }
     limit = next((text for text, applies in needs.items() if applies), "")
@@ -89,7 +88,7 @@ def uses_cuda(device: str) -> bool:
 
 def warn_if_device_changed(folder: RunDirectory, config: Config) -> None:
     """Warn if the run in `folder` is resumed on a different device type than it started on."""
-    original, current = stored_config(folder.config).training.device, config.training.device
+    original, current = folder.read_config().training.device, config.training.device
     if original != current:
         notice(f"The run in {folder.path} started on {original} and resumes on {current}, so rounding will differ.")
 
@@ -151,16 +150,16 @@ def resolve_matmul(
     supported = numerics.device.type == "cpu" and (
         isinstance(network, DBN | RBM) or (fused and find_fused_activation(network))
     )
-    if numerics.products != "auto":
-        MatmulBackends.named(numerics.products, numerics.matmul_dtype)
-        if not supported and numerics.products != PLAIN:
+    if numerics.matmul != "auto":
+        MatmulBackends.named(numerics.matmul, numerics.matmul_dtype)
+        if not supported and numerics.matmul != PLAIN:
             notice(
-                f"The matmul backend {numerics.products} applies only to RBMs and dense classifiers on a CPU. "
+                f"The matmul backend {numerics.matmul} applies only to RBMs and dense classifiers on a CPU. "
                 "Using torch's matmul instead."
             )
         return numerics
     shapes = [p.shape for p in network.parameters() if p.dim() == 2] if supported else []
     if examples * sum(shape.numel() for shape in shapes) < MIN_WORK_TO_TUNE:
-        return replace(numerics, products=PLAIN)
+        return replace(numerics, matmul=PLAIN)
     outputs, inputs = max(shapes, key=torch.Size.numel)
-    return replace(numerics, products=select_backends(batch, inputs, outputs, numerics.matmul_dtype))
+    return replace(numerics, matmul=select_backends(batch, inputs, outputs, numerics.matmul_dtype))

@@ -10,8 +10,8 @@ from pathlib import Path
 from torch import nn
 
 from anabranch.data import Preparation
-from anabranch.data.legacy.rules import POSITIONAL_RULES
 from anabranch.errors import UsageError, flag
+from anabranch.migrations.data import find_stored_holdout
 from anabranch.models import DBN
 from anabranch.training.checkpoint.format import read_state
 from anabranch.training.checkpoint.weights import StoredWeights, check_has_weights, is_final_step, open_weights
@@ -41,9 +41,10 @@ def resolve_source(config: Config) -> Config:
         return config
     folder, source, step = _find_source(config)
     check_has_weights(folder, source, step)
-    is_table = bool((record := folder.read_data_record()) and record.preparation and record.preparation.table)
-    if is_table and config.run.behavior.content_order and not source.run.behavior.content_order:
-        config = config.with_options(rules=POSITIONAL_RULES)  # The new ones would test on rows that it has learned.
+    if not source.model.description.is_language_model:  # Another way would test on rows that it has learned.
+        record = folder.read_data_record()
+        stored = record.preparation if record else None
+        config = config.with_options(holdout=find_stored_holdout(source.data.holdout, source.data.reader, stored))
     if source.model.description.kind == "dbn":
         return _inherit_stack(config, source)
     if step is not None or is_final_step(folder, step):
@@ -174,9 +175,9 @@ def _find_source(config: Config) -> tuple[RunDirectory, Config, int | None]:
             f"{flag('init_from')} needs a DBN in both runs or in neither. {path} has "
             f"{flag('model', source.model.model)}."
         )
-    if config.parallel.split != 1 and config.parallel.cut != "fsdp":
+    if config.parallel.model_parallel != 1 and config.parallel.parallelism != "fsdp":
         raise UsageError(
-            f"{flag('init_from')} cannot be combined with {flag('cut', config.parallel.cut)}. Remove "
-            f"{flag('split')}, or use {flag('cut', 'fsdp')}."
+            f"{flag('init_from')} cannot be combined with {flag('parallelism', config.parallel.parallelism)}. Remove "
+            f"{flag('model_parallel')}, or use {flag('parallelism', 'fsdp')}."
         )
     return folder, source, step

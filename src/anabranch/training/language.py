@@ -22,7 +22,7 @@ from anabranch.models.pretrained import (
 from anabranch.models.transformer import BYTES, GPT
 from anabranch.training.config.model import ModelDescription, SpecifiedSizes, resolve_tokenizer_name
 from anabranch.utils.cores import get_machine_memory
-from anabranch.utils.formatting import format_memory_size
+from anabranch.utils.formatting import format_bytes
 from anabranch.utils.notices import notice
 
 _CONTEXT = 128
@@ -93,8 +93,8 @@ def check_model_fits(model: ModelDescription, parts: int = 1, copies: int = 1) -
     if needed > memory:
         split = f" when split into {parts} shards" if parts > 1 else ""
         raise UsageError(
-            f"{model} has {parameters:,} parameters and needs at least {format_memory_size(needed)} of memory"
-            f"{split}, but this machine has {format_memory_size(memory)}. "
+            f"{model} has {parameters:,} parameters and needs at least {format_bytes(needed)} of memory"
+            f"{split}, but this machine has {format_bytes(memory)}. "
             f"Use a smaller model, or shard it over {'more' if parts > 1 else 'several'} machines with "
             f"{flag('model_parallel')} N {flag('parallelism')} fsdp."
         )

@@ -44,7 +44,6 @@ from anabranch.utils.launch_info import (
     may_be_restarted,
 )
 from anabranch.utils.notices import notice
-from anabranch.utils.option_names import standardize_arguments
 from anabranch.utils.status import log_wrapped, printing_status
 
 _ADVISED_STEPS = 4
@@ -57,7 +56,7 @@ def make_launcher(config: Config) -> Callable[[Sequence[str]], int] | None:
     """
     count = config.layout.processes
     multiplexed = count < config.layout.ranks
-    if config.parallel.world == "mpi" and not count_mpi_ranks() and count_joinable_ranks() < count:
+    if config.parallel.backend == "mpi" and not count_mpi_ranks() and count_joinable_ranks() < count:
         server_count, ranks_per_worker = config.layout.servers, config.layout.span
         first_data_server = config.layout.ranks - config.parallel.data_servers
 
@@ -76,7 +75,7 @@ def make_launcher(config: Config) -> Callable[[Sequence[str]], int] | None:
             fault_tolerant=config.parallel.survive or (server_count > 0 and not multiplexed),
             describe_rank=describe_rank,
         )
-    if config.parallel.world == "torch" and max(1, count_torchrun_ranks()) < count:
+    if config.parallel.backend == "torch" and max(1, count_torchrun_ranks()) < count:
         return partial(run_local, count)
     return None
 
@@ -164,16 +163,16 @@ def use_current_processes(config: Config, arguments: Sequence[str]) -> Config:
 
     Options that appear in the command-line `arguments` are kept.
     """
-    flags = {argument.partition("=")[0] for argument in standardize_arguments(arguments)}
+    flags = {argument.partition("=")[0] for argument in arguments}
     started = count_mpi_ranks() or count_torchrun_ranks()
-    single_process = config.parallel.world not in PROCESS_BACKENDS
+    single_process = config.parallel.backend not in PROCESS_BACKENDS
     if "--processes" not in flags and (started or single_process):
         config = config.with_options(processes=None)
     reselect_backend = started or (
         "--processes" in flags and (single_process or config.parallel.processes == 1 or not has_mpirun())
     )
     return (
-        config.with_options(world="auto")
+        config.with_options(backend="auto")
         if reselect_backend and "--backend" not in flags and config.layout.ranks > 1
         else config
     )
@@ -204,8 +203,8 @@ def train_in_this_process(
         named: The options that the user has named, which a site does not adopt from its job.
         waits_for_job: Whether a site only joins a job that another has defined.
     """
-    world = config.parallel.world
-    comm = load_backend(world).join(config.layout.processes) if world in PROCESS_BACKENDS else None
+    backend = config.parallel.backend
+    comm = load_backend(backend).join(config.layout.processes) if backend in PROCESS_BACKENDS else None
     joiner = Joiner(
         partial(load_and_resolve, cores=count_process_cores(comm), resume=resume),
         named if resume else find_given_options(config, named),
@@ -338,4 +337,4 @@ def exit_without_failed_ranks(comm: Communicator, run: ResolvedRun) -> None:
         ExitReport(0).send()  # This overrides the exit code that mpirun returns when ranks have died.
     survivors.barrier()  # mpirun may kill the other ranks as soon as one exits.
     if comm.failed():
-        load_backend(run.config.parallel.world).leave()
+        load_backend(run.config.parallel.backend).leave()

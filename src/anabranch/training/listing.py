@@ -21,7 +21,7 @@ from anabranch.training.run_directory import (
     list_checkpoints,
     name_strategy,
     read_json,
-    read_toml,
+    read_options,
 )
 from anabranch.utils.platforms import delete_file
 
@@ -108,7 +108,7 @@ def _describe_experiment(path: Path, kind: str, results_name: str) -> Entry:
         return Entry(path, "damaged", description)
     if not runs:  # a timing-only sweep
         with suppress(*READ_ERRORS):
-            description = (*_describe_config(read_toml(SweepDirectory(path).options), 0)[:2], kind)
+            description = (*_describe_config(read_options(SweepDirectory(path).options), 0)[:2], kind)
     seconds = sum(run.seconds or 0 for run in runs) or None
     return Entry(path, "finished" if complete else "stopped", description, "", seconds)
 

@@ -69,7 +69,7 @@ from anabranch.training.supervise import Supervision, supervise
 from anabranch.training.tokens import TokenMeter
 from anabranch.training.workload import RankPhases, RunPhases, Summary
 from anabranch.utils import gpus
-from anabranch.utils.formatting import format_memory_size
+from anabranch.utils.formatting import format_bytes
 from anabranch.utils.launch_info import is_checked
 from anabranch.utils.notices import notice
 from anabranch.utils.signals import StopFlag
@@ -107,7 +107,7 @@ class ModelWorkload:
         The rank gets its own module and strategy objects.
         """
         run = self.run.for_rank(comm.rank)
-        run = replace(run, dataset=check_same_data(run.dataset, comm, self.folder))
+        check_same_data(run.dataset, comm, self.folder)
         workload = replace(self, run=run)
         train = partial(workload._train_rank, callbacks, run_phases)
         try:
@@ -134,7 +134,7 @@ class ModelWorkload:
         run, folder = self.run, self.folder.path if self.folder else None
         if run.model_parallel_size == 1:
             yield SingleRankReplica(comm, run)
-        elif run.config.parallel.cut != "fsdp":
+        elif run.config.parallel.parallelism != "fsdp":
             yield ShardedReplica(comm, run, folder)
         else:
             from anabranch.training.fsdp import open_fsdp_replica  # FSDP is slow to import.
@@ -561,14 +561,14 @@ def _describe_hardware(run: ResolvedRun) -> str:
     ranks = describe_ranks(
         run.workers,
         run.servers,
-        options.world,
+        options.backend,
         torch.get_num_threads(),
         run.model_parallel_size,
         run.data_servers,
         options.processes,
         options.site,
     )
-    if options.cut == "fsdp" and options.split != 1:
+    if options.parallelism == "fsdp" and options.model_parallel != 1:
         ranks += ", FSDP" if run.model_parallel_size > 1 else ", FSDP without sharding"
     return f"{ranks}, {run.numerics.precision}" + ("" if device.type == "cpu" else f", on {gpus.name(device)}")
 
@@ -582,7 +582,7 @@ def _describe_layer_copies(run: ResolvedRun, network: SplitNetwork) -> str:
     size = estimate_copy_bytes(layers, -(-len(run.dataset.train) // run.workers), run.numerics.weight_dtype.itemsize)
     return (
         f"ADMM's copies of the boundary activations ({' + '.join(map(str, layers))} units) use up to "
-        f"{format_memory_size(size)} per rank"
+        f"{format_bytes(size)} per rank"
     )
 
 

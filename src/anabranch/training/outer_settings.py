@@ -31,7 +31,7 @@ def is_language_model(module: nn.Module) -> bool:
 
 def resolve_period(config: Config, module: nn.Module, examples: int, given: int | None) -> Config:
     """Return `config` with a period that gives its run enough rounds, unless the user has `given` one."""
-    if given is not None or not (_is_open(config) and config.run.behavior.suited_period):
+    if given is not None or not _is_open(config):
         return config
     if config.parallel.workers == 1 and config.parallel.site is None:
         return config
@@ -47,14 +47,12 @@ def resolve_period(config: Config, module: nn.Module, examples: int, given: int 
 def resolve_outer_settings(config: Config, module: nn.Module, examples: int) -> Config:
     """Return `config` with chosen outer settings if they apply, and log them. Its other defaults must be resolved."""
     parallel = config.parallel
-    if not (_is_open(config) and config.run.behavior.suited_outer_settings):
+    if not _is_open(config):
         return config
     if any(config[name] is not None for name in OUTER_OPTIONS) or not (is_language_model(module) or config["carry"]):
         return config
     parts = _count_parts(config)
-    sites = (
-        parts if parallel.site is None or parts > 1 else max(2, parallel.min_replicas or 1, parallel.start_sites or 1)
-    )
+    sites = parts if parallel.site is None or parts > 1 else max(2, parallel.min_sites or 1, parallel.start_sites or 1)
     every = _get_period(config)
     steps = _count_steps(config, examples)
     rounds = math.ceil(steps / every)
@@ -62,10 +60,8 @@ def resolve_outer_settings(config: Config, module: nn.Module, examples: int) -> 
         schedule = Choice(every, 1, 1 if config["delay"] is None else config["delay"], config["compress"] or "fp4")
         name = "" if isinstance(config.training.optimizer, ReplacedOptimizer) else config.training.optimizer
         rate, momentum = with_outer_settings(schedule, 1 if parallel.split_batches else sites, steps, name, {})[-2:]
-    elif config.run.behavior.suited_period:
-        rate, momentum = choose_outer_settings(rounds, sites, every)
     else:
-        rate, momentum = choose_outer_settings(rounds, sites)
+        rate, momentum = choose_outer_settings(rounds, sites, every)
     members = format_count(sites, "worker" if parallel.site is None else "site")
     log_wrapped(
         f"For {format_count(rounds, 'round')} of {members}: outer learning rate {rate:g}, outer momentum {momentum:g}."
@@ -74,7 +70,7 @@ def resolve_outer_settings(config: Config, module: nn.Module, examples: int) -> 
 
 
 def _is_open(config: Config) -> bool:
-    return config.parallel.strategy in _STRATEGIES and not config.user_strategy and config.training.steps != "plain"
+    return config.parallel.strategy in _STRATEGIES and not config.user_strategy and config.training.defaults != "plain"
 
 
 def _get_period(config: Config) -> int:

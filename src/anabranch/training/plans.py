@@ -105,7 +105,7 @@ def evaluation_batch_size(config: Config, examples: int | None = None) -> int | 
     if examples is not None:
         shard_size = -(-examples // config.parallel.workers)
         size = -(-shard_size // -(-shard_size // size))
-    if config.parallel.cut == "fsdp":
+    if config.parallel.parallelism == "fsdp":
         size = -(-size // config.parallel.model_parallel_size)
     return min(size, EVAL_BATCH_SIZE)
 

@@ -99,7 +99,7 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
         copies = 4 if config.training.optimizer in ADAMS else 2  # weights, gradients, and any moments
         check_model_fits(config.model.description, config.layout.span, copies * max(1, count_local_ranks()))
     choose_settings = partial(_resolve, config, dataset, cores, user_objects)
-    if config.parallel.cut != "fsdp" or config.layout.span == 1:
+    if config.parallel.parallelism != "fsdp" or config.layout.span == 1:
         return choose_settings()
     with building_in_files(None):
         is_language_model = config.model.description.is_language_model
@@ -150,7 +150,7 @@ def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObj
     run = _prepare_kernels(run, meta_model)
     return replace(
         run,
-        has_spare_cores=cores > threads and config.parallel.world != "simulated",
+        has_spare_cores=cores > threads and config.parallel.backend != "simulated",
         reordered_dataset=_partition_by_class(run),
     )
 
@@ -181,7 +181,7 @@ def _fit_model_to_data(
     description = config.model.description
     dataset = _drop_unusable_unlabeled(config, dataset).align_labels(description.outputs)
     config = resolve_units(_choose_outputs(config, dataset), dataset)
-    config = config.with_options(model=str(resolve_model(description, dataset, config.run.behavior)))
+    config = config.with_options(model=str(resolve_model(description, dataset)))
     if not description.is_built_in:
         dataset = limit_trial_batch(dataset, config.training.batch_size)
     meta_model = build_for_shapes(user_objects.build, config.model, dataset)
@@ -191,7 +191,7 @@ def _fit_model_to_data(
 
 
 def _drop_unusable_unlabeled(config: Config, dataset: Dataset) -> Dataset:
-    conflicts = {"deal": config.data.deal != SHUFFLED, "data_servers": config.parallel.data_servers}
+    conflicts = {"partition": config.data.partition != SHUFFLED, "data_servers": config.parallel.data_servers}
     option = next((name for name, applies in conflicts.items() if applies), None)
     if dataset.unlabeled is None or option is None:
         return dataset
@@ -274,8 +274,8 @@ def _prepare_kernels(run: ResolvedRun, meta_model: nn.Module) -> ResolvedRun:
                 augments = config.data.augment is not None
                 warm_up(config.training.precision, augmented=augments, only=_list_needed_kernels(run, meta_model))
     if config.run.verbose and numerics.device.type == "cpu":
-        logger.info(f"matmul backend: {numerics.products}")
-    return replace(run, config=config.with_options(products=numerics.products), numerics=numerics)
+        logger.info(f"matmul backend: {numerics.matmul}")
+    return replace(run, config=config.with_options(matmul=numerics.matmul), numerics=numerics)
 
 
 def _partition_by_class(run: ResolvedRun) -> Dataset | None:
@@ -283,18 +283,18 @@ def _partition_by_class(run: ResolvedRun) -> Dataset | None:
 
     Return None if the workers get random shards.
     """
-    dataset, train, partition = run.dataset, run.dataset.train, run.config.data.deal
+    dataset, train, partition = run.dataset, run.dataset.train, run.config.data.partition
     if partition == SHUFFLED:
         return None
     if isinstance(train, LazyExamples) or train.labels is None or not dataset.classes or dataset.partitions:
         raise UsageError(
-            f"{flag('deal')} {partition} distributes the examples by class, so it requires the complete dataset with "
-            f"class labels, in arrays or a file. Remove {flag('deal')}."
+            f"{flag('partition')} {partition} distributes the examples by class, so it requires the complete dataset "
+            f"with class labels, in arrays or a file. Remove {flag('partition')}."
         )
     if not run.training.capabilities.prefetchable or run.config["balance"]:
         raise UsageError(
-            f"{flag('deal')} {partition} requires each worker to train on a fixed shard of the data, but this run's "
-            f"strategy or {flag('balance')} assigns examples to workers itself. Remove {flag('deal')}."
+            f"{flag('partition')} {partition} requires each worker to train on a fixed shard of the data, but this "
+            f"run's strategy or {flag('balance')} assigns examples to workers itself. Remove {flag('partition')}."
         )
     uniform = run.config.parallel.dirichlet_prior == "uniform"
     strategy = run.training.plan.strategy

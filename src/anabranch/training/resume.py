@@ -14,26 +14,25 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from anabranch.backup import find_backups
-from anabranch.data import SOURCES, Rules
-from anabranch.data.legacy.rules import CURRENT_RULES
+from anabranch.data import SOURCES
 from anabranch.errors import UsageError, flag
+from anabranch.migrations.config import had_other_scale
 from anabranch.strategies.registry.catalogue import CATALOGUE
 from anabranch.training.checkpoint.format import TIME_LIMIT, find_time_limited_checkpoint, reopen_checkpoint
-from anabranch.training.config.checks import get_model_defaults, trains_by_steps
+from anabranch.training.config.checks import trains_by_steps
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription, resolve_tokenizer_name
 from anabranch.training.config.parallel import expand_custom_options
-from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
+from anabranch.training.config.schema import OPTION_DECLARATIONS, STORED_FACTS, Config
 from anabranch.training.config.tables import OPTIMIZER_FUNCTION, ReplacedOptimizer
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.utils.fields import DefaultFloat, DefaultInt, DefaultStr
 from anabranch.utils.files import path_exists
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
-from anabranch.utils.option_names import to_standard_value
 
 C = TypeVar("C", bound=Config)
 
-_RESOLVED_AT_START = ("dtype", "products", "server")  # a run stores the value that "auto" was resolved to
+_RESOLVED_AT_START = ("dtype", "matmul", "server")  # a run stores the value that "auto" was resolved to
 _DATA_PATHS = ("data", "test_data")
 _SEARCHED_PARENTS = 4  # number of parent directories of a run against which a relative data path is tried
 
@@ -64,33 +63,20 @@ def inherit_settings(config: C, stored: Config | Mapping[str, Any], names: Itera
     defaults change between releases.
     """
     inherited = {name: stored[name] for name in names if _should_inherit(name, config[name])}
-    if "rules" in inherited:
-        inherited |= {name: stored[name] for name in find_newer_defaults(config, inherited["rules"])}
+    if had_other_scale(inherited.get("reader"), config.data.scale):
+        inherited["scale"] = stored["scale"]
     return config.with_options(**inherited)
 
 
-def find_newer_defaults(config: Config, rules: Rules) -> dict[str, Any]:
-    """Find the options of `config` that are at a default which was different under the version `rules`.
-
-    Return the names of these options with their earlier defaults.
-    """
-    new, old = get_model_defaults(config), get_model_defaults(config.with_options(rules=rules))
-    if config.data.scale == "robust" and not old.run.behavior.typed_columns:  # It has replaced "standard" as a default.
-        new, old = new.with_options(scale="robust"), old.with_options(scale="standard")
-    return {
-        name: old[name] for name in OPTION_DECLARATIONS if name != "rules" and old[name] != new[name] == config[name]
-    }
-
-
 def _should_inherit(name: str, value: Any) -> bool:
-    if name == "rules":  # a resumed run always keeps the version of the defaults that it started with
+    if name in STORED_FACTS:
         return True
     if name == "gibbs_steps":
         return isinstance(value, DefaultInt)
     return (
         value is None
         or isinstance(value, DefaultFloat | DefaultStr)
-        or (name in (*_RESOLVED_AT_START, "steps", "allreduce") and value == "auto")
+        or (name in (*_RESOLVED_AT_START, "defaults", "allreduce") and value == "auto")
     )
 
 
@@ -135,10 +121,10 @@ def resume_config(directory: RunDirectory, stored: Config, requested: Config) ->
     resumable = [name for name, terms in OPTION_DECLARATIONS.items() if terms.resumable]
     changeable = list_changeable(directory, stored, requested)
     config = stored.with_options(**{name: requested[name] for name in (*resumable, *changeable)})
-    if config["split"] == 1 and config["cut"] == stored["cut"] == "fsdp":  # it would be rejected as having no effect
-        config = config.with_options(cut=Config()["cut"])
+    if config["model_parallel"] == 1 and config["parallelism"] == stored["parallelism"] == "fsdp":
+        config = config.with_options(parallelism=Config()["parallelism"])  # It would be rejected as having no effect.
     return config.with_options(
-        **{name: requested[name] for name in _DATA_PATHS}, steps=stored.training.steps, out=str(directory.path)
+        **{name: requested[name] for name in _DATA_PATHS}, defaults=stored.training.defaults, out=str(directory.path)
     )
 
 
@@ -233,12 +219,11 @@ def check_same_settings(
     fixed = [name for name, terms in OPTION_DECLARATIONS.items() if not terms.resumable]
     equivalences: dict[str, Callable[[Any, Any], bool]] = {
         "data": _is_same_data,
-        # Earlier releases did not store the path of a language model's test file.
+        # A language model's run may lack the path of its test file.
         "test_data": lambda old, new: (old is None) == (new is None) or stored.model.description.is_language_model,
         "model": _is_same_model,
         "tokenizer": partial(_is_same_tokenizer, directory),
         "optimizer": lambda old, new: old == new or all(isinstance(each, ReplacedOptimizer) for each in (old, new)),
-        "rules": _is_same_rules,
         **dict.fromkeys(_RESOLVED_AT_START, _is_same_or_auto),
     }
     old, new = (
@@ -248,7 +233,7 @@ def check_same_settings(
     old, new = dict.fromkeys(new) | old, dict.fromkeys(old) | new  # a custom strategy's options are absent unless set
     changeable = list_changeable(directory, stored, requested) if may_change else []
     for name in find_changed_settings(old, {k: x for k, x in new.items() if k not in changeable}, equivalences):
-        before, after = (_format_setting(name, settings[name]) for settings in (old, new))
+        before, after = (_format_setting(settings[name]) for settings in (old, new))
         started = f"without {flag(name)}" if before is None else f"with {flag(name)} {before}"
         resumed = "without it. Pass it again" if after is None else f"with {after}. Remove the option"
         raise UsageError(
@@ -256,8 +241,8 @@ def check_same_settings(
         )
 
 
-def _format_setting(name: str, value: Any) -> Any:
-    return OPTIMIZER_FUNCTION if isinstance(value, ReplacedOptimizer) else to_standard_value(name, value)
+def _format_setting(value: Any) -> Any:
+    return OPTIMIZER_FUNCTION if isinstance(value, ReplacedOptimizer) else value
 
 
 def _is_same_data(stored: Any, requested: Any) -> bool:
@@ -277,12 +262,6 @@ def _is_same_tokenizer(directory: RunDirectory, stored: Any, requested: Any) -> 
         stored,
         directory.find_tokenizer(stored),
     )
-
-
-def _is_same_rules(stored: Any, requested: Any) -> bool:
-    # A run that was started with the default of an earlier release may be resumed with the default of a later one.
-    is_later_default = requested in (7, CURRENT_RULES) and 3 <= stored < requested
-    return stored == requested or is_later_default or (stored, requested) == (3, 4)
 
 
 def _is_same_or_auto(stored: Any, requested: Any) -> bool:

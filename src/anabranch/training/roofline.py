@@ -302,7 +302,7 @@ def with_speeds(
             "samples_per_second": round(rate, 1) if rate else None,
             "gflop_per_second": round(rate * sum(work.flop_by_call) / 1e9, 3) if rate and work else None,
         }
-        summaries.append(task | speeds | _compare_with_peak(work, span, numerics.products, get_peak))
+        summaries.append(task | speeds | _compare_with_peak(work, span, numerics.matmul, get_peak))
     return summaries
 
 
@@ -347,7 +347,7 @@ def _make_step_work(run: ResolvedRun, phase: Phase[Pretraining] | Phase[Supervis
         matmuls,
         batch,
         min(workers * run.model_parallel_size, run.config.layout.processes)
-        if parallel.world in PROCESS_BACKENDS
+        if parallel.backend in PROCESS_BACKENDS
         else 1,
     )
 

@@ -184,8 +184,8 @@ class ResolvedRun:
         """
         step = UNIT_ALIGNMENT if task == plans.FINE_TUNING else 1  # match the shard boundaries of the pretrained RBMs
         if self.get_phase(task).capabilities.parts is not None:
-            return build_split_plan(network, inputs, self.model_parallel_size, "layers", balance_by_count=True)
-        cut = self.config.parallel.cut
+            return build_split_plan(network, inputs, self.model_parallel_size, "pipeline", balance_by_count=True)
+        cut = self.config.parallel.parallelism
         assert cut != "fsdp"
         return build_split_plan(network, inputs, self.model_parallel_size, cut, step)
 

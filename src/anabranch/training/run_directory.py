@@ -29,9 +29,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import tomli_w
-
 from anabranch.errors import CheckpointError, StorageError, UsageError, flag
+from anabranch.migrations.config import upgrade_config
 from anabranch.utils.files import make_folder, path_exists, storage_error, write_json, write_text
 from anabranch.utils.formatting import format_count, format_name_list
 from anabranch.utils.notices import notice
@@ -204,16 +203,16 @@ class RunDirectory:
     # Reading
 
     def read_config(self) -> "Config":
-        """Return the stored settings, validated and with defaults for those that an older release did not store."""
-        from anabranch.training.config.tables import stored_config
+        """Return the stored settings, validated."""
+        from anabranch.training.config import schema, tables
 
-        return stored_config(self.config)
+        return tables.read_toml(self.config, schema.Config())
 
     def read_config_tables(self) -> dict[str, Any]:
         """Return the stored settings as unvalidated TOML tables, without importing torch."""
         if not self.config.exists():
             raise unreadable_error(self.config)
-        return read_toml(self.config)
+        return read_options(self.config)
 
     def read_summary(self) -> dict[str, Any] | None:
         """Return the results, or None if the run has not finished."""
@@ -333,9 +332,9 @@ class RunDirectory:
 
     def write_config(self, config: "Config") -> None:
         """Write the run's settings to `config.toml`."""
-        from anabranch.training.config.tables import to_toml_tables
+        from anabranch.training.config.tables import to_toml
 
-        write_text(self.config, tomli_w.dumps(to_toml_tables(config)))
+        write_text(self.config, to_toml(config))
 
     def write_data_record(self, note: "DataRecord") -> None:
         """Store the fingerprint and preprocessing of the data."""
@@ -624,6 +623,14 @@ def read_toml(path: Path) -> dict[str, Any]:
         return read_tables(path, "record")
     except UsageError as error:
         raise unreadable_error(path) from error
+
+
+def read_options(path: Path) -> dict[str, Any]:
+    """Return the tables of a stored file like `config.toml`, or an empty dict if it does not exist."""
+    try:
+        return upgrade_config(read_toml(path))
+    except ValueError as error:
+        raise CheckpointError(f"{path} {error}. Upgrade it.") from error
 
 
 def unreadable_error(path: Path, remedy: str = _RESTORE) -> CheckpointError:

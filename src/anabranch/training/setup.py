@@ -67,14 +67,12 @@ def set_up(
     check_same_options(config, comm)
     config = _with_common_dtype(resolve_server(config, comm), comm)
     leader_run = run_and_sync_errors(comm, lambda: None if comm.rank else joiner.lead(config), expected_error)
-    if config.training.products == "auto":
-        products = broadcast_matmul_choice(comm, leader_run.numerics.products if leader_run else "")
-        if leader_run and products != leader_run.numerics.products:
-            logger.info(f"matmul backend: {products}, because one rank's CPU lacks fused multiply-add")
-            numerics = replace(leader_run.numerics, products=products)
-            leader_run = replace(
-                leader_run, config=leader_run.config.with_options(products=products), numerics=numerics
-            )
+    if config.training.matmul == "auto":
+        matmul = broadcast_matmul_choice(comm, leader_run.numerics.matmul if leader_run else "")
+        if leader_run and matmul != leader_run.numerics.matmul:
+            logger.info(f"matmul backend: {matmul}, because one rank's CPU lacks fused multiply-add")
+            numerics = replace(leader_run.numerics, matmul=matmul)
+            leader_run = replace(leader_run, config=leader_run.config.with_options(matmul=matmul), numerics=numerics)
     leader_result = run_and_sync_errors(comm, lambda: with_folder(leader_run) if leader_run else None, expected_error)
     choices, path = json.loads(
         broadcast_text(comm, json.dumps(_get_leader_choices(*leader_result) if leader_result else None))
@@ -87,19 +85,19 @@ def set_up(
     return run, cast(Folder, None if path is None else RunDirectory(Path(path)))
 
 
-def broadcast_matmul_choice(comm: Communicator, products: str) -> str:
+def broadcast_matmul_choice(comm: Communicator, matmul: str) -> str:
     """Broadcast rank 0's automatically chosen matmul implementations, and return them. Collective.
 
     The `tiled` implementation is replaced by torch's if it would be slow on any rank.
     """
-    products = broadcast_text(comm, products)
-    if "tiled" not in products:
-        return products
+    matmul = broadcast_text(comm, matmul)
+    if "tiled" not in matmul:
+        return matmul
     from anabranch.kernels.machine import has_fma  # imports Numba
 
     if all(all_gather_object(comm, has_fma())):
-        return products
-    names = products.replace("tiled", "torch").split(",")
+        return matmul
+    names = matmul.replace("tiled", "torch").split(",")
     return names[0] if len(set(names)) == 1 else ",".join(names)
 
 
@@ -122,7 +120,7 @@ def _with_common_dtype(config: Config, comm: Communicator) -> Config:
 
 def _get_leader_choices(run: ResolvedRun, folder: RunDirectory | None) -> tuple[dict[str, str], str | None]:
     """Return the dtype, device and matmul implementation that rank 0 chose, and the run directory's path."""
-    choices = {name: run.config[name] for name in ("dtype", "device", "products")}
+    choices = {name: run.config[name] for name in ("dtype", "device", "matmul")}
     return choices, None if folder is None else str(folder.path)
 
 

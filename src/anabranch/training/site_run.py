@@ -68,7 +68,6 @@ from anabranch.training.checkpoint.format import DATA_ORDER
 from anabranch.training.config.parallel import parse_site_part
 from anabranch.training.config.schema import Config
 from anabranch.training.data_order import INTERVALS, continue_at_step, read_stages
-from anabranch.training.inputs.data import get_fingerprint
 from anabranch.training.joining.comparing import LEAK, DataComparison
 from anabranch.training.joining.describing import (
     REMEDIES,
@@ -445,7 +444,7 @@ class SiteRun:
             self._name,
             SiteProcesses(ranks.rank, ranks.size, ranks.allreduce, is_sharded=True),
             definition,
-            min_sites=options.min_replicas,
+            min_sites=options.min_sites,
             start_sites=options.start_sites,
             deadline=options.deadline,
             needs_equal_sites=needs_equal_sites(strategy, module) or is_divided_otherwise,
@@ -456,7 +455,7 @@ class SiteRun:
         )
 
     def _describe_history(self) -> SiteHistory:
-        fingerprint = get_fingerprint(self.run.dataset)
+        fingerprint = self.run.dataset.fingerprint
         # Sums over many rows show nothing of one example, and tolerate another machine's rounding.
         values = torch.tensor(
             [x for row_sums in fingerprint.values for x in row_sums], dtype=torch.float64, device="cpu"

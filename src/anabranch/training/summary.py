@@ -93,7 +93,7 @@ def write_results(
         "examples": examples,
         "weights_sha256": weights_sha256(tensors),
         "data": config.data.data,
-        "read": preparation.says if preparation else None,
+        "read": preparation.description if preparation else None,
         "not_used": list(preparation.notes) if preparation else [],
         "class_names": list(preparation.class_names) if preparation else [],
         "model": config.model.model,
@@ -106,7 +106,7 @@ def write_results(
         "server": str(hosting or "none"),
         "servers": hosting.servers if hosting else 0,
         "data_servers": config.parallel.data_servers,
-        "world": config.parallel.world,
+        "world": config.parallel.backend,
         **({"processes": config.parallel.processes} if config.parallel.processes else {}),
         **({"site": config.parallel.site} if config.parallel.site else {}),
         "seed": to_plain(config.training.seed),
@@ -283,7 +283,7 @@ def _format_loss(summary: dict[str, Any], prefix: str, split: str) -> str:
 def describe_ranks(
     workers: int,
     servers: int,
-    world: str,
+    backend: str,
     threads: int,
     split: int = 1,
     data_servers: int = 0,
@@ -294,17 +294,17 @@ def describe_ranks(
 
     A `site` is named instead of counted, because its job has more workers than this run.
     """
-    per_process = " per process" if world in PROCESS_BACKENDS else ""
+    per_process = " per process" if backend in PROCESS_BACKENDS else ""
     if site:
         name = re.sub(r"^(\d+)/(\d+)$", r"\1 of \2", site)
-        ranks = f", {split} ranks, {world} backend" if split > 1 else ""
+        ranks = f", {split} ranks, {backend} backend" if split > 1 else ""
         return f"site {name}{ranks}, {format_count(threads, 'thread')}{per_process}"
     details = f", {format_count(servers, 'server')}" if servers else ""
     details += f" of {split} ranks" if split > 1 else ""
     details += f", {format_count(data_servers, 'data server')}" if data_servers else ""
     details += f" on {processes} process{'es' if processes > 1 else ''}" if processes else ""
     return (
-        f"{format_count(workers, 'worker')}{details}, {world} backend, {format_count(threads, 'thread')}{per_process}"
+        f"{format_count(workers, 'worker')}{details}, {backend} backend, {format_count(threads, 'thread')}{per_process}"
     )
 
 

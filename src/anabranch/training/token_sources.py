@@ -4,6 +4,7 @@ import os
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import cast
 
 import numpy as np
 import torch
@@ -22,7 +23,6 @@ from anabranch.data.formats.token_files import (
 from anabranch.data.formats.token_folders import TokenFolder, check_has_training_files, sort_token_folder
 from anabranch.data.formats.token_samples import holds_text
 from anabranch.data.lazy.samples import array_of
-from anabranch.data.legacy.token_folders import ARRAY_SUFFIXES, sort_by_file_names
 from anabranch.data.preparation import TextReading
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
@@ -43,7 +43,7 @@ def find_token_ids(
     if isinstance(source, list):
         return _inspect(source, config)
     if path := as_folder(source):
-        folder = _sort_folder(path, config)
+        folder = _sort_folder(path, reading)
         if not (folder.held_out or folder.training):
             check_has_training_files(folder)
         folder.report_ignored()
@@ -60,17 +60,15 @@ def find_token_ids(
         if tokenizer.unit != "byte" and holds_text(path):
             notice(f"{name} is read as text, which a sample of it is. If it holds ids, set {flag('token_dtype')}.")
             return []
-        if config.model.description.kind == "gpt" and config.run.behavior.checked_token_files:
+        if config.model.description.kind == "gpt":
             return _inspect_for_gpt(path, config)
     return _inspect([path], config)
 
 
 def _may_hold_ids(path: Path, config: Config, reading: TextReading) -> bool:
     suffix = format_suffix(path)
-    if suffix == ".bin" or (suffix == ".ds" and config.run.behavior.checked_token_files):
+    if suffix in (".bin", ".ds"):
         return reading.token_files
-    if not config.run.behavior.checked_token_files:
-        return suffix in ARRAY_SUFFIXES
     if suffix in TOKEN_SUFFIXES:
         return True
     is_named_as_text = suffix in (".txt", *JSON_SUFFIXES) or path.suffix.lower() in COMPRESSION_SUFFIXES
@@ -78,8 +76,7 @@ def _may_hold_ids(path: Path, config: Config, reading: TextReading) -> bool:
 
 
 def _inspect(paths: Sequence[Path], config: Config) -> list[TokenFile]:
-    vocabulary, checks_all = get_vocabulary(config.model.description), config.run.behavior.checked_token_files
-    return inspect_token_files(paths, config.data.token_dtype, vocabulary, checks_all=checks_all)
+    return inspect_token_files(paths, config.data.token_dtype, get_vocabulary(config.model.description))
 
 
 def _inspect_for_gpt(path: Path, config: Config) -> list[TokenFile]:
@@ -101,15 +98,15 @@ def _inspect_for_gpt(path: Path, config: Config) -> list[TokenFile]:
     return []
 
 
-def _sort_folder(path: Path, config: Config, test: object = None) -> TokenFolder:
-    if not config.run.behavior.checked_token_files:
-        return sort_by_file_names(path)
+def _sort_folder(path: Path, reading: TextReading, test: object = None) -> TokenFolder:
+    if reading.sort_folder:
+        return cast(TokenFolder, reading.sort_folder(path))
     return sort_token_folder(path, Path(test).expanduser() if isinstance(test, str | os.PathLike) else None)
 
 
-def sort_training_folder(path: Path, test: object, config: Config) -> TokenFolder:
+def sort_training_folder(path: Path, test: object, reading: TextReading) -> TokenFolder:
     """Return the roles of the files in the folder `path`, and report those that the run does not use."""
-    folder = _sort_folder(path, config, test)
+    folder = _sort_folder(path, reading, test)
     check_has_training_files(folder)
     folder.report_ignored()
     if test is None:
@@ -119,9 +116,9 @@ def sort_training_folder(path: Path, test: object, config: Config) -> TokenFolde
     return replace(folder, held_out=[])
 
 
-def describe_roles(folder: TokenFolder, test_name: str, config: Config) -> list[str]:
+def describe_roles(folder: TokenFolder, test_name: str, reading: TextReading) -> list[str]:
     """Return one line about the files that are trained on, and one about the test set."""
-    is_each = config.run.behavior.checked_token_files and len(folder.training) > 1
+    is_each = not reading.sort_folder and len(folder.training) > 1
     held_out = test_name or ("the end of each training file" if is_each else "the end of the training data")
     return [f"trained on: {folder.list_names(folder.training)}", f"held out: {held_out}"]
 

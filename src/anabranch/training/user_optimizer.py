@@ -39,8 +39,9 @@ def prepare_user_optimizer(config: Config, model: nn.Module, user_objects: UserO
     trial = _build_trial(UserOptimizer(user_objects.optimizer), model, DEFAULT_RULE)
     if config.layout.span > 1 and isinstance(trial, TorchOptimizers) and (name := trial.find_not_elementwise()):
         raise UsageError(
-            f"{name} may need whole parameters, but with {flag('cut', 'fsdp')} each process has only some rows. Use an "
-            "optimizer that updates each weight separately, such as AdamW, or use spread in a loop of your own."
+            f"{name} may need whole parameters, but with {flag('parallelism', 'fsdp')} each process has only some "
+            "rows. Use an optimizer that updates each weight separately, such as AdamW, or use spread in a loop of "
+            "your own."
         )
     return config.with_options(
         learning_rate=trial.learning_rate or float(config.training.learning_rate),
@@ -74,10 +75,10 @@ def _check_supported(config: Config, model: nn.Module, user_objects: UserObjects
             f"{flag('strategy')} {shown} does not do. Use a strategy such as allreduce, averaging or diloco, "
             f"or {remedy}."
         )
-    if config.layout.span > 1 and config.parallel.cut != "fsdp":
+    if config.layout.span > 1 and config.parallel.parallelism != "fsdp":
         raise UsageError(
-            f"{function} needs the full model on each rank, so it cannot be combined with {flag('split')} "
-            f"{config.layout.span}. Remove {flag('split')}, or {remedy}."
+            f"{function} needs the full model on each rank, so it cannot be combined with {flag('model_parallel')} "
+            f"{config.layout.span}. Remove {flag('model_parallel')}, or {remedy}."
         )
 
 

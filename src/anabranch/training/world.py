@@ -13,9 +13,7 @@ from typing import Any, TypeVar
 import torch
 
 from anabranch.comm.base import Communicator, Feature
-from anabranch.comm.launchers import check_ranks_launched as check_ranks_launched  # deprecated import path
 from anabranch.comm.launchers import detect_launched_ranks
-from anabranch.comm.launchers import is_standalone as is_standalone  # deprecated import path
 from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.errors import AnabranchError, UsageError, flag
@@ -62,7 +60,7 @@ def resolve_backend(config: Config) -> Config:
         gpus.check()
     if config.training.device != "cpu" and (count_mpi_ranks() or count_torchrun_ranks()) and gpus.count():
         gpus.select(local_rank())  # must precede MPI's start, which picks the NIC nearest to the current GPU
-    backend, workers = config.parallel.world, config.parallel.workers
+    backend, workers = config.parallel.backend, config.parallel.workers
     launcher_backend, n_launched = detect_launched_ranks(backend)
     config = resolve_site(config)
     if config.parallel.join is None:
@@ -87,7 +85,8 @@ def resolve_backend(config: Config) -> Config:
         servers_text = "".join(f" and {format_count(count, kind)}" for kind, count in server_counts.items() if count)
         raise UsageError(
             "The single backend supports only one worker, but the run needs "
-            f"{format_count(workers, 'worker')}{servers_text}. Use {flag('world')} simulated or {flag('world')} mpi."
+            f"{format_count(workers, 'worker')}{servers_text}. Use {flag('backend')} simulated or {flag('backend')} "
+            "mpi."
         )
     if backend in PROCESS_BACKENDS and (
         count := n_launched if backend == launcher_backend and n_launched else processes
@@ -109,16 +108,16 @@ def resolve_backend(config: Config) -> Config:
     if launcher_backend == "mpi" and backend != "mpi" and n_launched > 1:
         raise UsageError(
             f"The launcher started {n_launched} MPI ranks, but with the {backend} backend each would train separately. "
-            f"Use {flag('world')} mpi."
+            f"Use {flag('backend')} mpi."
         )
-    return config.with_options(world=backend, workers=workers, processes=processes)
+    return config.with_options(backend=backend, workers=workers, processes=processes)
 
 
 def resolve_site(config: Config) -> Config:
     """Return `config` with the address and the name in the site's token, if it joins through a relay."""
     # A token in the environment must not make a site of every run.
     if config.parallel.join is None and (
-        config.parallel.token_file or config.parallel.min_replicas or config.parallel.start_sites
+        config.parallel.token_file or config.parallel.min_sites or config.parallel.start_sites
     ):
         config = config.with_options(join=find_token_address(token_file=config.parallel.token_file))
     parallel = config.parallel
@@ -137,7 +136,7 @@ def _check_can_multiplex(config: Config, processes: int) -> None:
         raise UsageError(
             "This run uses shared memory or MPI one-sided windows, which require one process per rank. It has "
             f"{config.layout.ranks} ranks, but the number of processes is {processes}. Start {config.layout.ranks} "
-            f"processes, or use {flag('world')} simulated."
+            f"processes, or use {flag('backend')} simulated."
         )
 
 

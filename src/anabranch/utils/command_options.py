@@ -14,7 +14,6 @@ from typing import Any, NamedTuple, TypeVar, get_origin, get_type_hints
 from anabranch.errors import UsageError, find_closest_name
 from anabranch.utils.files import check_local_path
 from anabranch.utils.formatting import shell_quote
-from anabranch.utils.option_names import to_standard_value
 from anabranch.utils.type_hints import split_type
 
 T = TypeVar("T")
@@ -35,9 +34,8 @@ _MAY_HOLD_URL = frozenset((*_ADDRESSES, *_BACKUPS, *_COLUMNS_AND_CLASSES, "class
 """The fields whose value is an address or the user's own text. In any other, a URL would be mistaken for a path."""
 # The field, a pattern for an invalid value, and advice.
 _VALUE_HINTS = (
-    ("world", "nccl", " For NCCL, use --device cuda with mpi or torch."),
+    ("backend", "nccl", " For NCCL, use --device cuda with mpi or torch."),
     ("workers", r"\d+(,\d+)+", " To try several numbers of workers, use `anabranch simulate`."),
-    ("steps", r"\d+", " For the length of training, use --max-steps. --steps is an old name of --defaults."),
     ("device", r"gpu|cuda:\d+", " For a GPU, use cuda. CUDA_VISIBLE_DEVICES selects among several."),
 )
 
@@ -47,7 +45,7 @@ class CommandOption:
     """One option or positional argument of a command.
 
     Attributes:
-        path: Names of the fields that lead to its value, such as ("parallel", "world").
+        path: Names of the fields that lead to its value, such as ("parallel", "backend").
         name: Its flag without the leading dashes, such as "backend".
         members: The types and the literal values that it accepts.
         default: The default of its field, or `dataclasses.MISSING`.
@@ -82,7 +80,7 @@ class CommandOption:
     def choices(self) -> list[str]:
         """The literal values that it accepts, as users spell them."""
         values = (x for member in self.members for x in ((True, False) if member is bool else (member,)))
-        return [str(to_standard_value(self.path[-1], x)) for x in values if isinstance(x, str | int)]
+        return [str(x) for x in values if isinstance(x, str | int)]
 
     @property
     def help(self) -> str:

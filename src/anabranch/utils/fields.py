@@ -3,15 +3,18 @@
 The command line, `config.toml`, validation and the documentation are all derived from these declarations.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import Field, dataclass, field, fields, is_dataclass, replace
+from functools import partial
 from math import inf
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from anabranch.errors import UsageError, flag
-from anabranch.utils.option_names import STANDARD_NAMES, to_stored_value
+from anabranch.migrations.pickles import find_moved_class
 
 _KEY = "option"  # in a field's metadata
+if not TYPE_CHECKING:  # The type checker should still find misspelled names.
+    __getattr__ = partial(find_moved_class, __name__)
 
 
 class DefaultFloat(float):
@@ -30,25 +33,6 @@ class DefaultStr(str):
     """A str subclass for default values, which distinguishes them from values that the user set."""
 
     __slots__ = ()
-
-
-class DefaultFalse(int):  # deprecated
-    """The name under which pickles up to release 0.6 hold an unset switch. It loads as a plain 0."""
-
-    def __new__(cls, *_: object) -> Any:
-        """Return the value of an unset `automatic_switch` that counts as off."""
-        return 0
-
-
-class DefaultTrue(int):  # deprecated
-    """The name under which pickles up to release 0.6 hold an unset switch. It loads as a plain 1."""
-
-    def __new__(cls, *_: object) -> Any:
-        """Return the value of an unset `automatic_switch` that counts as on."""
-        return 1
-
-
-Usual = DefaultFloat  # deprecated
 
 
 @dataclass(frozen=True)
@@ -200,28 +184,6 @@ def check_ranges(record: Any) -> None:
             f"{option_name}{field_suffix} must be {declaration.range}, not {value}. "
             f"Default: {declaration.default_text}."
         )
-
-
-def to_stored_options(options: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> dict[str, Any]:
-    """Convert user-facing option names and values to those stored in `config.toml`.
-
-    For example, the option `backend` is stored as `world`.
-
-    Args:
-        options: Values by their standard or stored names. None under a standard name means that it is not set.
-        defaults: Default values of the stored names, which count as not set. For callers that accept both names.
-    """
-    converted = {name: to_stored_value(name, value) for name, value in options.items()}
-    for stored, standard in STANDARD_NAMES.items():
-        if (value := converted.pop(standard, None)) is None:
-            continue
-        if converted.get(stored) not in (None, value, (defaults or {}).get(stored)):
-            raise UsageError(
-                f"{standard}={options[standard]!r} contradicts {stored}={options[stored]!r}, which is an older name "
-                f"for the same option. Set only {standard}."
-            )
-        converted[stored] = value
-    return converted
 
 
 def _find_declaration(cls: Any, member: Field[Any]) -> Option | None:

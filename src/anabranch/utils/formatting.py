@@ -164,13 +164,6 @@ def choose_time_unit(seconds: float) -> tuple[str, float]:
     return next((unit for unit in UNITS if seconds * unit[1] >= 0.9995), UNITS[-1])
 
 
-def format_memory_size(size: float) -> str:
-    """Format a size in bytes as MB, GB or TB, such as '8 GB'."""
-    return next((f"{size / unit:.3g} {name}" for name, unit in (("TB", 1e12), ("GB", 1e9)) if size >= unit), "") or (
-        f"{size / 1e6:.3g} MB"
-    )
-
-
 def format_three_digits(value: float) -> str:
     """Format `value` with three significant digits and at most three decimals. The integer part is shown in full."""
     if 0 < value < 0.0005:

@@ -6,8 +6,6 @@ from collections.abc import Callable, Mapping
 from functools import wraps
 from typing import Any, TypeVar
 
-from anabranch.utils.overridable import drop_overridden
-
 F = TypeVar("F", bound=Callable[..., Any])
 
 _SYNONYMS = {
@@ -38,7 +36,6 @@ def suggesting_keywords(advise: Callable[[str, Mapping[str, Any]], str | None] |
 
         @wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
-            kwargs = drop_overridden(kwargs)
             if len(args) > len(positional) and positional[-1] == "data":
                 raise TypeError(
                     f"{function.__name__}() takes {len(positional)} positional arguments, but got {len(args)}. Pass "

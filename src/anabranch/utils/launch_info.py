@@ -255,7 +255,7 @@ def reject_torchrun(command: str, environment: Mapping[str, str] = os.environ) -
     if processes := count_torchrun_ranks(environment):
         raise UsageError(
             f"torchrun started {processes} processes, but the MPI backend needs an MPI launcher. Run "
-            f"`mpirun -n {processes} {command}`, or use {flag('world')} torch."
+            f"`mpirun -n {processes} {command}`, or use {flag('backend')} torch."
         )
 
 
@@ -331,7 +331,7 @@ def check_process_backends() -> None:
     """Raise `UsageError` on Windows, because the ranks of MPI and torch.distributed need POSIX signals and files."""
     if IS_WINDOWS:
         raise UsageError(
-            f"Training in several processes is not supported on Windows. Use {flag('world', 'simulated')} without "
+            f"Training in several processes is not supported on Windows. Use {flag('backend', 'simulated')} without "
             f"{flag('processes')}, or run Anabranch in WSL."
         )
 

@@ -47,6 +47,14 @@ def reporting_replaced(*paths: Path) -> Iterator[None]:
         notice(f"Replaced the existing file {path}.")
 
 
+@contextlib.contextmanager
+def hiding_notices() -> Iterator[None]:
+    """Drop the notices of a block that only tries something."""
+    with exclusive(warnings.catch_warnings()):
+        warnings.simplefilter("ignore", Notice)
+        yield
+
+
 def forget_shown_notices() -> None:
     """Let earlier notices appear again. `warnings` shows each once per process, and a notebook outlives many runs."""
     with exclusive(warnings.catch_warnings()):  # Any change of the filters resets the records.

@@ -13,7 +13,7 @@ DEPENDENCIES = {
     "PIL": "pillow",
     "sklearn": "scikit-learn",
     "tomli_w": "tomli-w",
-    **{name: name for name in ("aiohttp", "cryptography", "greenlet", "jinja2", "matplotlib", "numba")},
+    **{name: name for name in ("aiohttp", "chardet", "cryptography", "greenlet", "jinja2", "matplotlib", "numba")},
     **{name: name for name in ("numpy", "pandas", "platformdirs", "plotly", "pooch", "psutil", "rich", "safetensors")},
     **{name: name for name in ("fsspec", "scipy", "threadpoolctl", "torch", "tqdm", "typeguard", "tyro", "wakepy")},
 }
@@ -21,6 +21,10 @@ DEPENDENCIES = {
 
 _PIP_NAMES = DEPENDENCIES | {"llvmlite": "numba"} | {name: name for name in ("lightning", "mpi4py", "transformers")}
 
+CALLBACK_ADVICE = (
+    "Each framework has its own SpreadCallback. Import it from anabranch.integrations.transformers or from "
+    "anabranch.integrations.lightning."
+)
 SUFFICIENT_VERSIONS = {"mpi4py": "4.0", "safetensors": "0.8", "tyro": "1.0"}
 """The first release that serves all features, for each package of which pip may leave an older one beside Anabranch."""
 
@@ -84,6 +88,8 @@ class _MissingPackageFinder:
     """
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if name == "anabranch.SpreadCallback":  # `from anabranch import` drops the text of an AttributeError.
+            raise ImportError(CALLBACK_ADVICE)
         if name not in _PIP_NAMES or not _find_importer(sys._getframe(1)).startswith("anabranch."):
             return None
         if any(finder.find_spec(name, path, target) for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]):

@@ -90,15 +90,12 @@ def get_boot_id() -> str:
 
 
 def find_interface_address(name: str) -> str:
-    """Return the IPv4 address of the network interface `name`, or "" if it has none or the system cannot tell."""
-    if sys.platform == "win32":
-        return ""
-    import fcntl
+    """Return the IPv4 address of the network interface `name`, or "" if it has none."""
+    import psutil
 
-    request = 0x8915 if IS_LINUX else 0xC0206921  # SIOCGIFADDR
-    with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:
-        return socket.inet_ntoa(fcntl.ioctl(probe, request, name.encode()[:15].ljust(40, b"\0"))[20:24])
-    return ""
+    return next(
+        (str(each.address) for each in psutil.net_if_addrs().get(name, ()) if each.family == socket.AF_INET), ""
+    )
 
 
 def list_own_addresses() -> list[str]:

@@ -5,7 +5,6 @@ The library maps a file, so that all that was read stays resident, and it writes
 
 import hashlib
 import json
-import math
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
@@ -16,6 +15,7 @@ from torch import Tensor
 
 from anabranch.errors import CheckpointError
 from anabranch.utils.files import replacing
+from anabranch.utils.tensorfile import encode_header
 
 _DTYPES = {
     **{"F64": torch.float64, "F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16},
@@ -77,20 +77,12 @@ def write_in_pieces(
     metadata: dict[str, str],
 ) -> None:
     """Write a safetensors file atomically. `iter_pieces` yields the elements of a tensor in order, in any dtype."""
-    codes = {dtype: code for code, dtype in _DTYPES.items()}
     names = sorted(specs, key=lambda name: (-specs[name].dtype.itemsize, name))  # This aligns every tensor.
-    header: dict[str, object] = {"__metadata__": metadata}
-    end = 0
-    for name in names:
-        dtype, shape = specs[name]
-        start = end
-        end += math.prod(shape) * dtype.itemsize
-        header[name] = {"dtype": codes[dtype], "shape": list(shape), "data_offsets": [start, end]}
-    text = json.dumps(header, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % _LENGTH_BYTES)
+    tensors = {name: torch.empty(specs[name].shape, dtype=specs[name].dtype, device="meta") for name in names}
+    header = encode_header(tensors, metadata)
     with replacing(path) as partial, partial.open("wb") as file:
-        file.write(len(text).to_bytes(_LENGTH_BYTES, "little") + text)
+        file.write(header)
         for name in names:
             for piece in iter_pieces(name):
                 file.write(piece.detach().to("cpu", specs[name].dtype).reshape(-1).view(torch.uint8).numpy().data)
-        assert file.tell() == _LENGTH_BYTES + len(text) + end
+        assert file.tell() == len(header) + sum(tensor.nbytes for tensor in tensors.values())

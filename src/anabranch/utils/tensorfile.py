@@ -55,7 +55,7 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: dict[str,
 
     Tensors may share their storage. Tied ones are stored under each name, so that `load_state_dict` finds them all.
     """
-    # Before 0.8, the library's writer holds the interpreter lock, which would silence a site's heartbeat.
+    # The writer of older safetensors holds the interpreter lock, which would silence a site's heartbeat.
     with replacing(path) as partial:
         delete_file(partial, missing_ok=True)
         with partial.open("xb") as file:
@@ -65,14 +65,17 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: dict[str,
 def iter_file_bytes(tensors: Mapping[str, Tensor], metadata: dict[str, str] | None = None) -> Iterator[memoryview]:
     """Yield the content of a safetensors file. A flat tensor on a GPU, or of repeated values, is copied in pieces."""
     names = sorted(tensors, key=lambda name: (-tensors[name].element_size(), name))  # That keeps each aligned.
-    yield memoryview(_encode_header({name: tensors[name] for name in names}, metadata))
+    yield memoryview(encode_header({name: tensors[name] for name in names}, metadata))
     for tensor in map(tensors.__getitem__, names):
         for piece in torch.split(tensor, _PIECE_VALUES) if tensor.dim() == 1 else [tensor]:
             yield read_bytes(piece).data
 
 
-def _encode_header(tensors: Mapping[str, Tensor], metadata: dict[str, str] | None) -> bytes:
-    """Return the start of a safetensors file, which the bytes of the `tensors` follow in their order."""
+def encode_header(tensors: Mapping[str, Tensor], metadata: dict[str, str] | None) -> bytes:
+    """Return the start of a safetensors file, which the bytes of the `tensors` follow in their order.
+
+    They may be on the meta device.
+    """
     entries: dict[str, Any] = {} if metadata is None else {"__metadata__": metadata}
     end = 0
     for name, tensor in tensors.items():

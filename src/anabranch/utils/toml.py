@@ -1,7 +1,7 @@
 """Reading of TOML files, and validated conversion between TOML sections and dataclasses."""
 
 import dataclasses
-import json
+import io
 import math
 import re
 import reprlib
@@ -12,6 +12,7 @@ from types import UnionType
 from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
 from anabranch.errors import UsageError, unknown_name
+from anabranch.utils.decoding import detect_encoding
 from anabranch.utils.formatting import capitalize_first
 from anabranch.utils.type_hints import split_type
 
@@ -21,13 +22,13 @@ T = TypeVar("T")
 def read_tables(path: Path, description: str) -> dict[str, Any]:
     """Parse the TOML file at `path`. `description` names the kind of file in errors, for example "configuration".
 
-    The file may be UTF-8 or UTF-16, with or without a byte-order mark, and may have any line endings.
+    The file may have any common encoding and line endings.
     """
     try:
         content = path.read_bytes()
     except OSError as error:
         raise UsageError(f"Cannot read the {description} file {path}: {error.strerror}.") from error
-    text = _decode(content, path)
+    text = io.TextIOWrapper(io.BytesIO(content), detect_encoding(content) or "utf-8", "replace").read()
     try:
         return tomllib.loads(text)
     except (ValueError, RecursionError) as error:  # ValueError covers TOMLDecodeError and oversized integers
@@ -41,21 +42,6 @@ def _typographic_hint(text: str, message: str) -> str:
     if not character:
         return ""
     return f". That line contains a {unicodedata.name(character[0]).lower()}; replace it with the ASCII character"
-
-
-def _decode(content: bytes, path: Path) -> str:
-    encoding = json.detect_encoding(content)  # uses the byte-order mark, or NUL bytes, which TOML never contains
-    try:
-        text = content.decode(encoding)
-    except UnicodeDecodeError as error:
-        name = encoding.removesuffix("-sig").upper()
-        line = 1 + error.object[: error.start].decode(encoding, "ignore").count("\n")
-        byte = error.object[error.start]
-        raise UsageError(
-            f"{path} is not valid {name}: line {line} contains the byte 0x{byte:02x}, probably from another "
-            "encoding such as Windows-1252. Save the file as UTF-8."
-        ) from error
-    return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 @dataclasses.dataclass(frozen=True)

@@ -61,8 +61,8 @@ def test_every_idx_dtype_round_trips(tmp_path: Path, dtype: str, suffix: str) ->
         ),
         (b"\0\0\x08\x03" + b"\xff" * 12, "a", "bytes of data, but found 0. Download it again."),
         (b"<html>not found</html>", "a.gz", "{path} is not an IDX file: its first three bytes"),
-        (gzip.compress(GOOD, mtime=0)[:-9], "a", "gzip file {path} is truncated or corrupt ("),
-        (gzip.compress(GOOD, mtime=0)[:12] + bytes(20), "a.gz", "gzip file {path} is truncated or corrupt ("),
+        (gzip.compress(GOOD, mtime=0)[:-9], "a", "{path} is corrupt ("),
+        (gzip.compress(GOOD, mtime=0)[:12] + bytes(20), "a.gz", "{path} is corrupt ("),
     ],
 )
 def test_corrupt_idx_file_raises_data_error(tmp_path: Path, content: bytes, name: str, message: str) -> None:

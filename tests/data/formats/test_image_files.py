@@ -16,7 +16,6 @@ from PIL import Image
 from anabranch.data.formats.images import decode
 from anabranch.data.formats.images.decode import read_images
 from anabranch.data.formats.images.files import SUFFIXES
-from anabranch.data.legacy.rules import translate_rules
 from anabranch.errors import DataError, UsageError
 
 Array = npt.NDArray[Any]
@@ -73,11 +72,6 @@ def test_white_icons_on_a_transparent_background_are_composited_onto_black(tmp_p
     pixels, notes = read_images(files, tmp_path)
     assert pixels.tolist() == [[[0, 255]], [[255, 100]]]
     assert notes == ["The images are white on a transparent background. Using black as the background."]
-    pixels, notes = read_images(files, tmp_path, behavior=translate_rules(3))
-    assert (pixels.tolist(), notes) == (
-        [[[255, 255]]] * 2,
-        ["All images are identical, so a model cannot learn anything from them."],
-    )
 
 
 @pytest.mark.parametrize("suffix", [".png", ".tif", ".pgm"])
@@ -95,10 +89,6 @@ def test_12_bit_grayscale_in_a_16_bit_file_keeps_its_precision(tmp_path: Path) -
     pixels, notes = read_images([tmp_path / "a.png"], tmp_path)
     assert (pixels[0] * 257).round().tolist() == values.tolist()
     assert notes == ["16-bit grayscale values were divided by 257, so that white is 255 as in 8-bit images."]
-    pixels, notes = read_images([tmp_path / "a.png"], tmp_path, behavior=translate_rules(3))
-    assert (pixels.dtype, pixels.max()) == (np.uint8, 16)
-    hint = "The brightest pixel is now 16 of 255, so rescale to the full 16-bit range first."
-    assert notes == [f"16-bit grayscale values were rounded to 8 bits. {hint}"]
 
 
 def test_16_bit_color_is_rounded_to_8_bits_with_a_note(tmp_path: Path) -> None:

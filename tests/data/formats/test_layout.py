@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 from anabranch.data.formats.arrays.layout import channels_first, examples_first, to_standard_layout
-from anabranch.data.legacy.rules import translate_rules
 from anabranch.errors import DataError
 
 
@@ -107,5 +106,4 @@ def test_matlab_array_with_ambiguous_example_axis_raises_data_error() -> None:
     x = np.broadcast_to(np.uint8(0), (256, 1100, 10))
     with pytest.raises(DataError, match=r"Cannot determine which axis of the array \[256, 1100, 10\] in a\.mat"):
         to_standard_layout({"x": x}, Path("a.mat"), [], matlab=True)
-    assert to_standard_layout({"x": x}, Path("a.mat"), [], matlab=True, behavior=translate_rules(3)).x.shape == x.shape
     assert to_standard_layout({"x": x}, Path("a.npy"), []).x.shape == x.shape  # one sequence per example

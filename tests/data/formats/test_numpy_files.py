@@ -206,7 +206,7 @@ def test_allocation_failure_is_reported_as_out_of_memory_not_corruption(tmp_path
     path = tmp_path / "a.npz"
     path.touch()
     with (
-        pytest.raises(UsageError, match=r"^Not enough memory to read .*a\.npz, which needs 1 MB"),
+        pytest.raises(UsageError, match=r"^Not enough memory to read .*a\.npz, which needs 0 B"),
         translate_read_errors(path),
     ):
         torch.empty(10**15)

@@ -10,7 +10,6 @@ import pytest
 import scipy.io
 import torch
 
-from anabranch.data import load
 from anabranch.data.formats.catalogue import FORMATS
 from anabranch.errors import DataError
 
@@ -46,14 +45,6 @@ def test_labels_and_test_set_are_found_next_to_an_array_file(tmp_path: Path, suf
     assert content.notes[0].endswith(f" for {path}.")
 
 
-@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
-def test_data_loader_of_earlier_releases_ignores_a_separate_label_file(tmp_path: Path) -> None:
-    np.savez(tmp_path / "x_train.npz", X)
-    np.savez(tmp_path / "y_train.npz", Y)
-    path = str(tmp_path / "x_train.npz")
-    assert (load(path).classes, load(path, rules=3).classes) == (4, 0)
-
-
 @pytest.mark.parametrize(
     ("suffix", "with_index"),
     [(".csv", False), (".csv", True), (".txt", False), (".parquet", False), (".parquet", True)],
@@ -74,7 +65,7 @@ def test_label_file_next_to_a_table_takes_precedence_over_its_last_column(
         reported = f"Using y_train{suffix} as the labels for {path}." in content.notes
         assert reported == (labels is None)
     from_column = FORMATS[suffix](path, "last")
-    assert (from_column.x.shape, from_column.y is not None) == ((40, 29), True)
+    assert (from_column.columns[-1], from_column.y.tolist()) == ("f28", x["f29"].tolist())
 
 
 def save_table(path: Path, table: pd.DataFrame, with_index: bool) -> None:

@@ -11,7 +11,6 @@ import pytest
 from anabranch.data import load
 from anabranch.data.formats.catalogue import read_content
 from anabranch.data.formats.content import Schema
-from anabranch.data.legacy.rules import UNTYPED_RULES, translate_rules
 from anabranch.data.tables import delimited, parquet
 from anabranch.data.tables.frames import frame_content, table_content
 from anabranch.data.tables.schema import TableSchema
@@ -203,7 +202,7 @@ def test_classes_are_named_as_written(path, names):
         ("shuffled", RNG.permutation(N + 30)[:N] + 5000, "identifier"),
         ("customer_no", RNG.permutation(10**5)[:N], "identifier"),
         ("remark", [f"call {row} back" for row in range(N)], "identifier"),
-        ("season", np.arange(1900, 1900 + N), "numeric"),
+        ("season", np.arange(1900, 1900 + N), "identifier"),
         ("paid", np.sort(RNG.permutation(10**5)[:N]), "numeric"),
         ("depth", np.arange(N) / 2, "numeric"),
         ("label_id", np.where(BASE.label == "u", 7, 3), "ignored"),
@@ -308,8 +307,7 @@ def test_later_svmlight_file_has_the_width_and_first_index_of_the_training_file(
     assert "outside 0 to 3" in read_content(path, None, schema).notes[0]
 
 
-def test_single_array_named_x_finds_its_labels_except_under_earlier_rules(tmp_path):
+def test_single_array_named_x_finds_its_labels(tmp_path):
     np.savez(tmp_path / "x_train.npz", x=np.ones((4, 3)))
     np.savez(tmp_path / "y_train.npz", y=[0, 1, 0, 1])
     assert read_content(tmp_path / "x_train.npz", None).y.tolist() == [0, 1, 0, 1]
-    assert read_content(tmp_path / "x_train.npz", None, behavior=translate_rules(UNTYPED_RULES)).y is None

@@ -45,12 +45,11 @@ def test_an_order_that_contradicts_the_training_table_is_an_error(trained, new):
         fit(trained).predict(make_table(new, days=20))
 
 
-@pytest.mark.parametrize(("rules", "order"), [(6, "month"), (7, "day")])
-def test_test_table_of_earlier_rules_keeps_its_order(rules, order, tmp_path):
+def test_test_table_shows_the_order_if_the_training_table_does_not(tmp_path):
     make_table(ISO).to_csv(tmp_path / "train.csv", index=False)
     make_table(DOTS, "2021-02-02", 2).to_csv(tmp_path / "test.csv", index=False)
-    with pytest.warns(Notice, match=f"read with the {order} first"):
-        anabranch.load(str(tmp_path / "train.csv"), test=str(tmp_path / "test.csv"), target="visitors", rules=rules)
+    with pytest.warns(Notice, match="read with the day first"):
+        anabranch.load(str(tmp_path / "train.csv"), test=str(tmp_path / "test.csv"), target="visitors")
 
 
 @pytest.mark.filterwarnings("ignore:Categorical columns")
@@ -62,7 +61,7 @@ def test_load_with_a_target_gives_the_data_of_fit(target, tmp_path):
     trained = anabranch.fit("mlp", path, target=target, epochs=1, progress=False, out=tmp_path / "run")
     stored = anabranch.data.DataRecord.from_json((tmp_path / "run/data.json").read_text())
     dataset = anabranch.load(path, target=target)
-    assert anabranch.data.compute_fingerprint(dataset.train, dataset.test, dataset.classes) == stored.sketch
+    assert anabranch.data.compute_fingerprint(dataset.train, dataset.test, dataset.classes) == stored.fingerprint
     assert trained.model(dataset.test.take(torch.arange(3)).x).shape == (3, dataset.outputs)
     with pytest.raises(UsageError, match="Remove one of them"):
         anabranch.load(path, target=target, labels=target)

@@ -11,7 +11,6 @@ import torch
 from sklearn.ensemble import ExtraTreesClassifier, ExtraTreesRegressor
 
 import anabranch
-from anabranch.data import CURRENT_RULES
 from anabranch.data.tables.encoding import _count_days_in_month
 from anabranch.errors import DataError, UsageError
 from anabranch.utils.notices import Notice
@@ -25,7 +24,7 @@ def load(frame, path, **options):
     frame.to_csv(path, index=False)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", Notice)
-        data = anabranch.load(str(path), **{"labels": "y", "problem": "auto", "rules": CURRENT_RULES} | options)
+        data = anabranch.load(str(path), **{"labels": "y", "problem": "auto"} | options)
     return data, " ".join(str(each.message) for each in caught)
 
 
@@ -97,12 +96,11 @@ def test_row_numbers_of_a_table_sorted_by_class_are_dropped(tmp_path):
 
 
 @pytest.mark.parametrize(("cell", "value"), [("(12.5)", -12.5), ("12.5-", -12.5), ("<0.32", 0.32)])
-@pytest.mark.parametrize("options", [{}, {"rules": CURRENT_RULES}])
-def test_spreadsheet_notation_is_read_as_numbers(cell, value, options, tmp_path):
+def test_spreadsheet_notation_is_read_as_numbers(cell, value, tmp_path):
     cells = [cell if row % 3 == 0 else f"{row}.25" for row in range(61)]
     pd.DataFrame({"a": cells, "y": np.arange(61) % 2}).to_csv(path := tmp_path / "t.csv", index=False)
     with pytest.warns(Notice, match="Reading cells such as"):
-        data = anabranch.load(str(path), labels="y", scale="none", **options)
+        data = anabranch.load(str(path), labels="y", scale="none")
     values = torch.cat([data.train.features, data.test.features])[:, 0]
     assert sorted(values.tolist()) == pytest.approx(sorted(row + 0.25 if row % 3 else value for row in range(61)))
 
@@ -121,20 +119,6 @@ def test_day_of_the_month_follows_the_calendar():
     assert _count_days_in_month(torch.from_numpy(days).double()).tolist() == expected
 
 
-def test_load_keeps_the_inputs_of_release_0_2_and_a_model_of_that_width_trains(tmp_path):
-    dates = pd.date_range("2022-01-01", periods=400)
-    pd.DataFrame({"day": dates, "y": dates.day / 3}).to_csv(path := str(tmp_path / "t.csv"), index=False)
-    with warnings.catch_warnings(action="ignore", category=Notice):
-        default, old, new = (
-            anabranch.load(path, labels="y", problem="auto", **rules) for rules in ({}, {"rules": 2}, {"rules": 6})
-        )
-    assert torch.equal(default.train.features, old.train.features)
-    assert default.train.width != new.train.width
-    with pytest.warns(Notice) as caught:
-        anabranch.fit(torch.nn.Linear(old.train.width, 1), path, target="y", epochs=1, progress=False)
-    assert any("--rules 5" in str(each.message) for each in caught)
-
-
 @pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 def test_a_stored_run_predicts_the_mean_of_a_logarithmic_target(tmp_path):
     rng = np.random.default_rng(0)
@@ -145,7 +129,7 @@ def test_a_stored_run_predicts_the_mean_of_a_logarithmic_target(tmp_path):
     predicted = anabranch.Predictor.load(out).predict(frame)
     assert np.array_equal(predicted, trained.predict(frame))
     assert predicted.sum() / frame["y"].sum() == pytest.approx(1, abs=0.15)
-    assert json.loads((out / "data.json").read_text())["format"] == 8
+    assert json.loads((out / "data.json").read_text())["format"] == 11
 
 
 def test_categories_of_a_large_table_stay_codes_and_give_the_same_batches(tmp_path, monkeypatch):

@@ -1,27 +1,16 @@
 """Options for column types, separate test sets, and models sized for the encoding of earlier releases."""
 
-import json
-import tomllib
-
 import numpy as np
 import pandas as pd
 import pytest
-import tomli_w
 import torch
 from sklearn.datasets import load_svmlight_files
-from torch import nn
 
 import anabranch
 from anabranch.cli.main import main
 from anabranch.data import as_dataset, load, load_unscaled
 from anabranch.errors import DataError, UsageError
-from anabranch.experiments.comparison.setup import TERMS, read_terms
-from anabranch.experiments.comparison.terms import FORMAT
 from anabranch.training.config.arguments import TrainArguments, as_config, parse
-from anabranch.training.config.schema import Config
-from anabranch.training.config.tables import stored_config, to_toml_tables
-from anabranch.training.resume import inherit_settings
-from anabranch.utils.notices import Notice
 
 pytestmark = pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 
@@ -76,8 +65,6 @@ def test_table_options_are_rejected_where_they_would_be_ignored(files, option):
         load("digits", **option)
     with pytest.raises(UsageError, match="only to tables"):
         as_dataset((torch.rand(10, 2), torch.arange(10) % 2), **option)
-    with pytest.raises(UsageError, match="needs column types"):
-        load("fit.csv", rules=4, **option)
 
 
 def test_log_target_changes_the_training_targets():
@@ -144,87 +131,6 @@ def test_a_run_stores_its_test_file_and_finds_it_again(files, capsys):
     assert "--test-data PATH" in capsys.readouterr().err
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["module", "loaded", "frame", "sizes"])
-def test_a_model_sized_for_the_earlier_encoding_still_trains(files, kind):
-    frame = make_table()
-    frame.insert(0, "counter", np.arange(1000, 1120))
-    frame.to_csv("fit.csv", index=False)
-    old = load("fit.csv", rules=4)
-    width = old.train.width
-    assert load("fit.csv").train.width != width
-    model = f"mlp:{width}-4-2" if kind == "sizes" else nn.Linear(width, 2)
-    data = {"loaded": load("fit.csv"), "frame": frame}.get(kind, "fit.csv")
-    with pytest.warns(Notice, match=f"The model takes {width} inputs"):
-        result = anabranch.fit(model, data, out="run", **QUICK)
-    assert len(result.predict(frame)) == len(frame)
-    assert json.loads((files / "run/data.json").read_text())["format"] < 5
-    assert anabranch.fit(model, data, out="run", resume=True, **QUICK).test_error == result.test_error
-    if kind == "sizes":
-        assert main(["evaluate", "run"]) == 0
-
-
 def test_a_model_that_fits_neither_encoding_is_rejected_with_the_current_width(files):
     with pytest.raises(UsageError, match=f"has {load('fit.csv').train.width} features"):
         anabranch.fit("mlp:99-2", "fit.csv", **QUICK)
-
-
-def test_a_resumed_run_keeps_the_defaults_of_its_rules():
-    def get_config(*arguments):
-        return as_config(parse(["--target", "y", *arguments], "train", "", TrainArguments))
-
-    old, new = get_config("--rules", "4"), get_config()
-    assert (old.data.scale, new.data.scale) == ("standard", "robust")
-    assert inherit_settings(new, old, ["rules"]) == old
-    assert inherit_settings(get_config("--scale", "minmax"), old, ["rules"]).data.scale == "minmax"
-
-
-def store_as_earlier_release(folder):
-    """Rewrite the runs under `folder`, which have `rules` 4, as the release before column types stored them."""
-    for path in folder.rglob("config.toml"):
-        tables = tomllib.loads(path.read_text())
-        assert tables["run"]["rules"] == 4
-        del tables["data"]["log_target"]
-        path.write_text(tomli_w.dumps(tables | {"run": tables["run"] | {"rules": 2}}))
-
-
-@pytest.mark.slow
-def test_a_run_stored_before_column_types_resumes_without_them(files):
-    command = ["train", "--data", "fit.csv", "--target", "label", "--epochs", "1", "--dtype", "float32"]
-    assert main([*command, "--rules", "4", "--out", "run"]) == 0
-    store_as_earlier_release(files / "run")
-    assert as_config(parse(["--config", "run/config.toml"], "train", "", TrainArguments)).run.rules == 4
-    assert main(["train", "--resume", "run"]) == 0
-    assert main([*command, "--rules", "2", "--resume", "run"]) == 0
-    result = anabranch.fit("mlp", "fit.csv", target="label", out="run", resume=True, **QUICK)
-    assert result.predictor.preparation.table is None
-
-
-def test_a_run_stored_now_keeps_the_current_rules(files):
-    (files / "config.toml").write_text(tomli_w.dumps(to_toml_tables(Config())))
-    assert stored_config(files / "config.toml").run.behavior.typed_columns
-
-
-@pytest.mark.slow
-def test_a_sweep_stored_before_column_types_continues_without_them(files):
-    command = ["simulate", "--data", "fit.csv", "--target", "label", "--epochs", "1", "--out", "sweep"]
-    assert main([*command, "--workers", "1", "--rules", "4"]) == 0
-    store_as_earlier_release(files / "sweep")
-    assert main([*command, "--workers", "1,2"]) == 0
-    configs = [stored_config(path) for path in files.glob("sweep/*/config.toml")]
-    assert [(config.run.rules, config.data.scale) for config in configs] == [(4, "standard")] * 2
-
-
-@pytest.mark.parametrize(
-    ("stored", "rules"),
-    [
-        ({}, 1),
-        ({"rules": 2}, 4),
-        ({"rules": 2, "format": 2}, 4),
-        ({"rules": 2, "format": 3}, 5),
-        ({"rules": 6, "format": FORMAT}, 6),
-    ],
-)
-def test_a_stored_comparison_keeps_the_rules_of_its_release(files, stored, rules):
-    (files / TERMS).write_text(json.dumps({"options": [], **stored}))
-    assert read_terms(files)["rules"] == rules

@@ -106,7 +106,7 @@ def test_log_target_matches_scikit_learn_and_is_invertible_everywhere():
 def test_log_target_accepts_zeros_but_not_negative_targets_or_classes():
     table = houses()
     dataset = load(table.assign(price=(table.price - 220).clip(lower=0)), log_target="yes")
-    assert dataset.targets.inverse_transform(dataset.train.labels).min() == pytest.approx(0, abs=1e-9)
+    assert dataset.targets.restore_targets(dataset.train.labels).min() == pytest.approx(0, abs=1e-9)
     with pytest.raises(DataError, match="smallest target is -"):
         load(table.assign(price=table.price - 220), log_target="yes")
     with pytest.raises(UsageError, match="regression"):
@@ -123,11 +123,11 @@ def test_auto_takes_the_logarithm_only_if_the_effects_multiply():
     assert not isinstance(load(table.assign(area=skewed, price=3 * skewed + table.rooms)).targets, LogScaling)
 
 
-def test_format_5_restores_the_preprocessing_exactly():
+def test_data_json_restores_the_preprocessing_exactly():
     dataset = load(houses(), log_target="yes")
     text = make_record(dataset).as_json()
     restored = DataRecord.from_json(text)
-    assert (json.loads(text)["format"], restored.as_json()) == (5, text)
+    assert (json.loads(text)["format"], restored.as_json()) == (11, text)
     assert restored.preparation.table == dataset.preparation.table
     labels = dataset.test.labels
     assert torch.equal(
@@ -139,10 +139,12 @@ def test_format_5_restores_the_preprocessing_exactly():
 def test_files_of_earlier_formats_open_and_lose_nothing(number):
     text = (STORED / f"format_{number}.json").read_text()
     stored, record = json.loads(text), DataRecord.from_json(text)
-    assert (stored.get("format", 1), record.sketch.examples) == (number, stored.get("sketch", stored)["examples"])
+    assert (stored.get("format", 1), record.fingerprint.examples) == (number, stored.get("sketch", stored)["examples"])
     assert (record.preparation is None) == (number == 1)
     if number > 1:
-        assert stored.items() <= json.loads(record.as_json()).items()
+        written = json.loads(record.as_json()) | {"format": number}
+        assert written["sketch"].pop("unlabeled") == []
+        assert stored.items() <= written.items()
 
 
 def test_format_3_keeps_its_encoding():

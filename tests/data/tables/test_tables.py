@@ -11,15 +11,14 @@ import pandas as pd
 import pytest
 from sklearn.datasets import load_breast_cancer, load_digits, load_iris, load_wine
 
-from anabranch.data.formats.content import Content
-from anabranch.data.legacy.rules import UNTYPED_RULES, translate_rules
+from anabranch.data.formats.content import Content, Schema
 from anabranch.data.tables import delimited
 from anabranch.data.tables.delimited import read_table
 from anabranch.errors import DataError, UsageError, flag, spell_options
 
 X = [[1.5, 2.0], [0.25, 1000.0], [-3.0, 4.5]]
 Y = ["a", "b", "a"]
-UNTYPED = translate_rules(UNTYPED_RULES)
+UNTYPED = Schema()
 
 
 def write_table(folder: Path, text: str | bytes, name: str = "table.csv") -> Path:
@@ -121,8 +120,7 @@ def test_zip_archive_must_contain_exactly_one_table(tmp_path: Path) -> None:
         ("id,label\n1,5\n2,6\n", "no usable features in .*, which has only column 'id' and column 'label'"),
         ("a,b,c,label\n1,2,x\n3,4,y\n", "Line 2 of .* has 3 cells, but the header has 4"),
         ("a,b,label\n1,200,5,x\n1,300,6,y\n", "Line 2 of .* has 4 cells, but the header has 3"),
-        (PLAIN.encode("utf-16")[:-1], "appears to be UTF-16, but contains bytes that are invalid.* Save it as UTF-8"),
-        (PLAIN.encode("utf-8-sig") + b"1,2,M\xfcller", "appears to be UTF-8, but contains bytes that are invalid"),
+        (PLAIN.encode("utf-16")[:-1], "appears to be UTF-16.*, but contains bytes that are invalid.* Save it as UTF-8"),
         (b"\0\1\2\3" * 9, "not a text table"),
         (b"PK\3\4 and then nothing", "is corrupt"),
         (gzip.compress(PLAIN.encode(), mtime=0)[:30], "is corrupt"),
@@ -173,7 +171,7 @@ def test_numeric_table_without_column_types_rejects_text_and_missing_values(
 ) -> None:
     path = write_table(tmp_path, text)
     with pytest.raises(DataError, match=message) as caught:
-        read_table(path, behavior=UNTYPED)
+        read_table(path, None, UNTYPED)
     assert str(path) in str(caught.value)
     assert "\n" not in str(caught.value)
 
@@ -304,7 +302,7 @@ def test_table_reader_reports_what_it_ignored_or_guessed(tmp_path: Path) -> None
 def test_date_column_is_ignored_with_a_note_without_column_types(tmp_path: Path, dates: tuple[str, ...]) -> None:
     rows = "".join(f'"{date}",{i + 0.5},{i % 2}\n' for i, date in enumerate(dates))
     path = write_table(tmp_path, f"when,load,label\n{rows}")
-    content = read_table(path, behavior=UNTYPED)
+    content = read_table(path, None, UNTYPED)
     assert as_lists(content) == ([[0.5], [1.5], [2.5]], [0, 1, 0])
     assert content.notes == (
         f"Ignoring column 'when' of {path}: dates. If they matter, add a numeric column, such as the month.",

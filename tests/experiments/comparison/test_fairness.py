@@ -138,26 +138,16 @@ def test_conclusion_says_when_training_only_makes_the_model_worse() -> None:
     assert all(row.seconds_to_target is None for row in result.ranking)
 
 
-@pytest.mark.parametrize("version", [1, 2, 3])
-def test_stored_comparison_keeps_its_target_sampling_length_and_placement(version: int, monkeypatch) -> None:
-    options = {"max_steps": 4, "batch_size": 5, "latency": "1s", "learning_rate": 0.1, "rules": 4, **REGRESSION}
+def test_basic_comparison_keeps_its_target_sampling_length_and_placement(monkeypatch) -> None:
+    options = {"max_steps": 4, "batch_size": 5, "latency": "1s", "learning_rate": 0.1, **REGRESSION}
     strategies = ["allreduce", "fedavg --client-fraction 0.5"]
     with monkeypatch.context() as earlier:
-        earlier.setattr(setup, "FORMAT", 3)
+        earlier.setattr(setup, "read_terms", lambda _: {"options": [], "defaults": "suited", "is_basic": True})
         anabranch.compare((X, VALUES), strategies, **options)
-    terms = json.loads(Path("out/terms.json").read_text())
-    assert terms.pop("format") == 3
-    assert terms["contenders"][0] == {
-        "name": "one process",
-        "strategy": "averaging",
-        "workers": 1,
-        "options": ["--accumulate", "4"],
-    }
-    Path("out/terms.json").write_text(json.dumps(terms | ({"format": version} if version > 1 else {})))
     anabranch.compare((X, VALUES), strategies, **options | {"seeds": 2})
     content = read_results()
     runs = {name: result["runs"] for name, result in content["results"].items()}
-    assert content["terms"]["format"] == 3
+    assert content["terms"]["contenders"][0]["options"] == ["--accumulate", "4"]
     assert content["target_loss"] == max(run["final"] for run in runs["one process"])
     assert runs["one process"][1]["final"] != pytest.approx(runs["allreduce"][1]["final"], rel=1e-4)
     assert runs[strategies[1]][1]["updates"] == [4]

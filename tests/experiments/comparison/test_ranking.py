@@ -13,8 +13,8 @@ from anabranch.experiments.comparison.ranking import (
     Place,
     Result,
     choose_target,
+    compute_lead,
     default_target,
-    differ_significantly,
     rank_candidates,
     speed_up,
 )
@@ -22,6 +22,11 @@ from anabranch.experiments.comparison.tables import _format_column
 from anabranch.experiments.comparison.terms import BASELINE_NAME, Candidate
 from anabranch.experiments.comparison.verdict import describe_best_within_time, format_recommendation, format_verdict
 from anabranch.training.measure import ERROR, LOSS, Measure
+
+
+def differ_significantly(first, second, target):
+    lead = compute_lead(first, second, target)
+    return lead.low is not None and not lead.low <= 0 <= lead.high
 
 
 def result(name: str, seconds: Sequence[float], finals: Sequence[float] | None = None, epochs: int = 20) -> Result:

@@ -13,17 +13,21 @@ from anabranch.experiments.comparison.ranking import (
 )
 
 
+def excludes_zero(interval):
+    return interval.low is not None and not interval.low <= 0 <= interval.high
+
+
 def test_confidence_interval_of_three_values_matches_t_table() -> None:
     interval = confidence_interval([1.0, 2.0, 3.0])
     assert interval.mean == 2
     assert interval.half_width == pytest.approx(4.3027 / math.sqrt(3), rel=1e-4)  # 97.5% quantile, 2 degrees of freedom
     assert interval.low == pytest.approx(2 - 2.4841, rel=1e-3)
-    assert not interval.excludes_zero
+    assert not excludes_zero(interval)
 
 
 def test_single_value_has_no_confidence_interval_and_empty_input_raises() -> None:
     assert confidence_interval([5.0]) == Interval(5.0, None, None)
-    assert not confidence_interval([5.0]).excludes_zero
+    assert not excludes_zero(confidence_interval([5.0]))
     assert confidence_interval([5.0]).half_width is None
     with pytest.raises(ValueError, match="empty sequence"):
         confidence_interval([])
@@ -31,8 +35,8 @@ def test_single_value_has_no_confidence_interval_and_empty_input_raises() -> Non
 
 def test_identical_values_give_zero_width_interval() -> None:
     assert confidence_interval([2.0, 2.0]) == Interval(2.0, 2.0, 2.0)
-    assert confidence_interval([2.0, 2.0]).excludes_zero
-    assert not confidence_interval([0.0, 0.0]).excludes_zero
+    assert excludes_zero(confidence_interval([2.0, 2.0]))
+    assert not excludes_zero(confidence_interval([0.0, 0.0]))
 
 
 def test_confidence_interval_uses_at_least_the_given_minimum_standard_deviation() -> None:
@@ -44,19 +48,19 @@ def test_confidence_interval_uses_at_least_the_given_minimum_standard_deviation(
 
 def test_paired_difference_detects_small_shift_despite_large_variation_between_seeds() -> None:
     one, other = [1.0, 5.0, 9.0], [1.1, 5.2, 9.1]
-    assert not confidence_interval([*one, *[-value for value in other]]).excludes_zero
+    assert not excludes_zero(confidence_interval([*one, *[-value for value in other]]))
     difference = paired_difference(one, other)
     assert difference.mean == pytest.approx(-0.4 / 3)
-    assert not difference.excludes_zero  # mean -0.133, half-width 4.3027 * 0.0577 / sqrt(3) = 0.143
-    assert paired_difference(one, [1.11, 5.12, 9.11]).excludes_zero
+    assert not excludes_zero(difference)  # mean -0.133, half-width 4.3027 * 0.0577 / sqrt(3) = 0.143
+    assert excludes_zero(paired_difference(one, [1.11, 5.12, 9.11]))
     with pytest.raises(ValueError, match="zip"):
         paired_difference([1.0], [1.0, 2.0])
 
 
 def test_difference_of_one_misclassified_example_is_not_significant() -> None:
     """With two seeds it is not significant, unlike a difference of four examples with three seeds."""
-    assert not paired_difference([1 / 360, 2 / 360], [2 / 360, 3 / 360]).excludes_zero
-    assert paired_difference([1 / 360, 2 / 360, 1 / 360], [5 / 360, 6 / 360, 5 / 360]).excludes_zero
+    assert not excludes_zero(paired_difference([1 / 360, 2 / 360], [2 / 360, 3 / 360]))
+    assert excludes_zero(paired_difference([1 / 360, 2 / 360, 1 / 360], [5 / 360, 6 / 360, 5 / 360]))
 
 
 def test_p_value_is_five_percent_when_confidence_interval_touches_zero() -> None:
@@ -82,7 +86,7 @@ def test_significance_test_applies_holm_correction() -> None:
 
 def test_ratio_of_paired_values_is_computed_on_a_log_scale() -> None:
     assert paired_ratio([2.0, 8.0], [1.0, 4.0]).mean == pytest.approx(math.log(2))
-    assert paired_ratio([2.0, 8.0], [1.0, 4.0]).excludes_zero
+    assert excludes_zero(paired_ratio([2.0, 8.0], [1.0, 4.0]))
 
 
 def test_scaling_an_interval_multiplies_its_mean_and_bounds() -> None:

@@ -25,7 +25,7 @@ from anabranch.training.config.tables import apply_tables
 def make_settings(**changes: Any) -> ComparisonSettings:
     defaults: dict[str, Any] = {
         "candidates": parse_candidates("allreduce,averaging --every 8", 4),
-        "world": "simulated",
+        "backend": "simulated",
         "place": ("--cluster", "ethernet-1g"),
         "options": ("--model", "mlp", "--threads", "1"),
         "epochs": 3,
@@ -120,10 +120,10 @@ def test_optimizer_options_are_not_passed_to_line_search_strategy() -> None:
 
 
 def test_mpi_runs_are_marked_to_run_alone_on_the_machine() -> None:
-    settings = make_settings(world="mpi", place=())
+    settings = make_settings(backend="mpi", place=())
     baseline, other = (make_final_run(settings, one, 0.1, 0, 3) for one in settings.candidates[:2])
-    assert baseline.arguments[:3] == ("train", "--world", "single")
-    assert other.arguments[:3] == ("train", "--world", "mpi")
+    assert baseline.arguments[:3] == ("train", "--backend", "single")
+    assert other.arguments[:3] == ("train", "--backend", "mpi")
     assert baseline.exclusive
     assert other.exclusive
 

@@ -23,9 +23,9 @@ def test_training_runs_of_a_network_differ_only_in_model_parallel_size() -> None
             assert command == "simulate"
             counts, rest = extract_worker_counts(arguments)
             options = parse(rest, "anabranch", "", SimulateArguments)
-            assert (counts, options.parallel.split) == ([1], ranks)
+            assert (counts, options.parallel.model_parallel) == ([1], ranks)
             assert load_cluster(options.cluster).nodes.cores >= ranks
-            at = arguments.index("--split")
+            at = arguments.index("--model-parallel")
             commands.add((*arguments[:at], *arguments[at + 2 :]))
     assert len(commands) == len(TRAINED)
 

@@ -118,7 +118,7 @@ def test_improved_training_settings_keep_the_papers_epoch_count() -> None:
 
 def test_only_mpi_timing_measurements_get_exclusive_use_of_the_machine() -> None:
     exclusive = [cell for cell in PAPER.cells(Scope()) if cell.exclusive]
-    assert [config_of(cell).parallel.world for cell in exclusive] == ["mpi", "mpi"]
+    assert [config_of(cell).parallel.backend for cell in exclusive] == ["mpi", "mpi"]
     assert [config_of(cell).parallel.workers for cell in exclusive] == [1, 2]
 
 
@@ -135,7 +135,7 @@ def test_experiment_command_line_stays_stable_so_that_stored_results_can_be_foun
     """Stored results are identified by their command line."""
     (cell,) = (one for one in PAPER.cells(Scope(dtype="bf16-mixed")) if one.name == "fixed-40-network-0")
     assert cell.command == (
-        "anabranch train --data mnist --preset degrazia --world simulated --dtype bf16-mixed --threads 1 "
+        "anabranch train --data mnist --preset degrazia --backend simulated --dtype bf16-mixed --threads 1 "
         "--checkpoint-seconds 60 --finetune-epochs 30 --seed 0 --workers 40 --epochs 50"
     )
 

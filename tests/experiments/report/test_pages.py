@@ -68,7 +68,7 @@ def test_run_report_starts_with_test_error_and_summary(run: Path) -> None:
 
 
 def test_report_of_a_site_leads_with_the_loss_by_step_and_then_the_sites() -> None:
-    page = build_page(Path(__file__).parents[3] / "compat/stored/site-runs/site0")
+    page = build_page(Path(__file__).parents[3] / "tests/migrations/stored/site-runs/site0")
     assert page.verdict == "Not finished: 12 steps so far"
     assert "using diloco at site 0/2" in page.lede
     assert [s.name for s in page.sections[:2]] == ["learning", "sites"]
@@ -129,8 +129,8 @@ def test_run_report_shows_misclassifications_layers_and_staleness(run: Path) -> 
 
 def test_report_explains_why_sections_are_missing_for_a_run_from_an_older_release(tmp_path: Path) -> None:
     page = build_page(write_old_run(tmp_path / "run"))
-    assert "earlier version" in section(page, "mistakes").text[0]
-    assert "earlier version" in section(page, "layers").text[0]
+    assert "has no evaluation.json" in section(page, "mistakes").text[0]
+    assert "no reconstructions" in section(page, "layers").text[0]
     assert [p.title for p in section(page, "layers").parts] == ["Receptive fields of layer 1"]  # type: ignore[union-attr]
     assert "environment is unknown" in section(page, "setup").text[0]
     assert page.tiles[0].note == ""
@@ -212,7 +212,7 @@ def test_speed_ups_are_relative_to_smallest_worker_count(tmp_path: Path) -> None
     folder = write_sweep(tmp_path / "sweep", runs=False)
     rows = json.loads((folder / "sweep.json").read_text())
     rows = [
-        rows[1] | {"workers": 2, "speed_up": 2.0, "efficiency": 1.0},  # the format of earlier versions
+        rows[1] | {"workers": 2, "speed_up": 2.0, "efficiency": 1.0},  # the format of has no evaluation.jsons
         rows[1] | {"seconds_per_epoch": 2.5 / 1.5},
         rows[1] | {"workers": 8, "seconds_per_epoch": 5.0},
     ]

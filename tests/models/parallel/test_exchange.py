@@ -20,7 +20,7 @@ SHAPE, EXAMPLE_COUNT = (4, 9, 5), 7
 HELD = {
     "rows": Layout(SHAPE, ROWS, ((0, 3), (3, 6), (6, 9))),
     "channels": Layout(SHAPE, UNITS, split_evenly(4, 3)),
-    "examples": Layout(SHAPE, EXAMPLES, ((0, 1), (1, 2), (2, 3))),
+    "hybrid": Layout(SHAPE, EXAMPLES, ((0, 1), (1, 2), (2, 3))),
     "one has all": Layout(SHAPE, UNITS, make_full_intervals(4, [False, True, False])),
 }
 WANTED = {

@@ -19,7 +19,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.errors import UsageError
 from anabranch.models.parallel.network import SplitNetwork
-from anabranch.models.parallel.plan import CUTS, Cut, build_split_plan
+from anabranch.models.parallel.plan import PARALLELISMS, Parallelism, build_split_plan
 from anabranch.objectives import back_propagation
 from anabranch.types import Batch
 
@@ -31,7 +31,9 @@ EXPECTED_ERRORS = (
 )
 
 
-def partitioned_gradient(model: nn.Sequential, batch: Batch, ranks: int, cut: Cut, penalty: float) -> torch.Tensor:
+def partitioned_gradient(
+    model: nn.Sequential, batch: Batch, ranks: int, cut: Parallelism, penalty: float
+) -> torch.Tensor:
     """Return the full gradient, gathered from the shards."""
     cuts = build_split_plan(model, batch.x.shape[1:], ranks, cut)
 
@@ -66,7 +68,7 @@ def test_random_partitioned_network_trains_like_the_unpartitioned_one(seed: int)
     torch.manual_seed(seed)
     model, shape = network(rng)
     batch = Batch(torch.rand(2 * EXAMPLES, *shape, dtype=torch.float64), torch.arange(2 * EXAMPLES) % CLASSES)
-    ranks, cut, penalty, workers = (rng.choice(each) for each in ((2, 3, 4), CUTS, (0.0, 0.5), (1, 2)))
+    ranks, cut, penalty, workers = (rng.choice(each) for each in ((2, 3, 4), PARALLELISMS, (0.0, 0.5), (1, 2)))
     message = None
     try:
         gradient = partitioned_gradient(model, batch, ranks, cut, penalty)

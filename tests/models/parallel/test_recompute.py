@@ -48,7 +48,7 @@ def trained(make: Callable[[], nn.Sequential], precision: Precision, *, recomput
     """Return each rank's loss, gradient and buffers after three backward passes."""
 
     def program(comm: Communicator) -> tuple[float, Tensor, dict[str, Tensor]]:
-        network = SplitNetwork(build_split_plan(make(), (20,), 2, "layers"), comm, 3, recompute)
+        network = SplitNetwork(build_split_plan(make(), (20,), 2, "pipeline"), comm, 3, recompute)
         objective = SplitBackPropagation(network, precision=precision)
         losses = [objective.gradient(minibatch(20, 12))[0] for _ in range(2)]
         return sum(losses), objective.gradient(minibatch(20, 12))[1].clone(), objective.state()
@@ -94,7 +94,7 @@ def peak_saved_bytes(recompute: bool) -> int:
         held -= size
 
     def program(comm: Communicator) -> None:
-        network = SplitNetwork(build_split_plan(mlp([20, *[64] * 9, 5]), (20,), 2, "layers"), comm, 8, recompute)
+        network = SplitNetwork(build_split_plan(mlp([20, *[64] * 9, 5]), (20,), 2, "pipeline"), comm, 8, recompute)
         SplitBackPropagation(network).gradient(minibatch(20, 800))
 
     with torch.autograd.graph.saved_tensors_hooks(SavedTensor, lambda kept: kept.tensor):
@@ -114,7 +114,9 @@ def test_activation_recomputation_makes_a_simulated_step_a_third_longer() -> Non
     with torch.device("meta"):
         network = mlp([784, *[784] * 7, 10])
     kept, recomputed = (
-        simulate_step_time(network, 784, 800, ReplicaLayout(2, "layers", 8, recompute), load_cluster("infiniband-hdr"))
+        simulate_step_time(
+            network, 784, 800, ReplicaLayout(2, "pipeline", 8, recompute), load_cluster("infiniband-hdr")
+        )
         for recompute in (False, True)
     )
     assert recomputed.sent == kept.sent

@@ -11,32 +11,32 @@ from anabranch.comm.wrappers import Counting
 from anabranch.errors import UsageError
 from anabranch.models import mlp
 from anabranch.models.parallel.network import SplitNetwork
-from anabranch.models.parallel.plan import CUTS, Cut, build_split_plan
+from anabranch.models.parallel.plan import PARALLELISMS, Parallelism, build_split_plan
 from anabranch.objectives import BackPropagation, Penalised
 from anabranch.objectives.outputs import back_propagation
 from anabranch.types import Batch
 
 
-@pytest.mark.sampled(for_each="cut")
+@pytest.mark.sampled(for_each="parallelism")
 @pytest.mark.slow
 @pytest.mark.parametrize("microbatches", [1, 3])
-@pytest.mark.parametrize("cut", CUTS)
+@pytest.mark.parametrize("parallelism", PARALLELISMS)
 @pytest.mark.parametrize("ranks", [2, 3, 4])
 @pytest.mark.parametrize("model", MODELS)
 def test_loss_gradient_and_outputs_match_the_unpartitioned_network(
-    model: str, ranks: int, cut: Cut, microbatches: int
+    model: str, ranks: int, parallelism: Parallelism, microbatches: int
 ) -> None:
     full_model, width = build_network(model)
     batch = minibatch(width)
-    if cut == "layers" and ranks == 4 and model != "conv":
+    if parallelism == "pipeline" and ranks == 4 and model != "conv":
         with pytest.raises(UsageError, match="4 ranks needs a layer with weights, but the network has only 3"):
-            build_split_plan(full_model, (width,), ranks, cut)
+            build_split_plan(full_model, (width,), ranks, parallelism)
         return
     expected, gradient = BackPropagation(full_model).gradient(batch)
     outputs = full_model(batch.x)
 
     def program(comm: Communicator) -> torch.Tensor | None:
-        network = SplitNetwork(build_split_plan(full_model, (width,), ranks, cut), comm, microbatches)
+        network = SplitNetwork(build_split_plan(full_model, (width,), ranks, parallelism), comm, microbatches)
         loss, local_gradient = back_propagation(network).gradient(batch)
         assert loss == pytest.approx(expected, abs=1e-6)
         torch.testing.assert_close(network(batch.x), outputs, atol=1e-6, rtol=1e-5)
@@ -60,14 +60,14 @@ def test_l2_penalty_includes_the_weights_of_all_shards() -> None:
     assert SimulatedWorld(2).run(program) == pytest.approx([expected] * 2, rel=1e-5)
 
 
-@pytest.mark.parametrize("cut", ["units", "layers"])
-def test_gradient_norm_matches_the_unpartitioned_network(cut: Cut) -> None:
+@pytest.mark.parametrize("parallelism", ["tensor", "pipeline"])
+def test_gradient_norm_matches_the_unpartitioned_network(parallelism: Parallelism) -> None:
     full_model, batch = mlp([6, 8, 8, 5]), minibatch(6)
     one = BackPropagation(full_model)
     expected = float(one.length(one.gradient(batch)[1]))
 
     def program(comm: Communicator) -> float:
-        objective = back_propagation(SplitNetwork(build_split_plan(full_model, (6,), 2, cut), comm))
+        objective = back_propagation(SplitNetwork(build_split_plan(full_model, (6,), 2, parallelism), comm))
         return float(objective.length(objective.gradient(batch)[1]))
 
     assert SimulatedWorld(2).run(program) == pytest.approx([expected] * 2, rel=1e-5)
@@ -124,11 +124,13 @@ def test_user_defined_shardable_layer_gets_the_correct_gradient() -> None:
     torch.testing.assert_close(actual, gradient, atol=1e-6, rtol=1e-5)
 
 
-def partitioned_gradient(full_model: nn.Module, batch: Batch, ranks: int, cut: Cut) -> torch.Tensor | None:
+def partitioned_gradient(
+    full_model: nn.Module, batch: Batch, ranks: int, parallelism: Parallelism
+) -> torch.Tensor | None:
     """Return the full gradient, gathered from the shards."""
 
     def program(comm: Communicator) -> torch.Tensor | None:
-        network = SplitNetwork(build_split_plan(full_model, batch.x.shape[1:], ranks, cut), comm)
+        network = SplitNetwork(build_split_plan(full_model, batch.x.shape[1:], ranks, parallelism), comm)
         return network.pieces.gather_full(comm, back_propagation(network).gradient(batch)[1])
 
     return SimulatedWorld(ranks).run(program)[0]
@@ -167,15 +169,15 @@ ARCHITECTURES = {
 }
 
 
-@pytest.mark.parametrize("cut", CUTS)
+@pytest.mark.parametrize("parallelism", PARALLELISMS)
 @pytest.mark.parametrize("name", ARCHITECTURES)
-def test_common_torch_architectures_are_partitioned_with_correct_gradients(name: str, cut: Cut) -> None:
+def test_common_torch_architectures_are_partitioned_with_correct_gradients(name: str, parallelism: Parallelism) -> None:
     torch.manual_seed(0)
     make, shape = ARCHITECTURES[name]
     full_model = make()
     batch = Batch(torch.rand(10, *shape), torch.arange(10) % 5)
     _, expected = BackPropagation(full_model).gradient(batch)
-    actual = partitioned_gradient(full_model, batch, 2, cut)
+    actual = partitioned_gradient(full_model, batch, 2, parallelism)
     assert actual is not None
     torch.testing.assert_close(actual, expected, atol=1e-6, rtol=1e-5)
 
@@ -185,11 +187,11 @@ def test_frozen_layers_do_not_count_as_pipeline_stages() -> None:
     full_model = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 7), nn.Tanh(), nn.Linear(7, 5))
     full_model[0].requires_grad_(False)
     batch = minibatch(6)
-    actual = partitioned_gradient(full_model, batch, 2, "layers")
+    actual = partitioned_gradient(full_model, batch, 2, "pipeline")
     assert actual is not None
     torch.testing.assert_close(actual, BackPropagation(full_model).gradient(batch)[1], atol=1e-6, rtol=1e-5)
     with pytest.raises(UsageError, match=r"3 ranks needs a layer with train.* only 2\..*--model-parallel 2 or less"):
-        build_split_plan(full_model, (6,), 3, "layers")
+        build_split_plan(full_model, (6,), 3, "pipeline")
 
 
 def test_sharding_a_layer_over_more_ranks_than_it_has_units_raises_usage_error() -> None:
@@ -202,38 +204,40 @@ def twice(layer: nn.Module) -> nn.Sequential:
 
 
 @pytest.mark.parametrize(
-    ("network", "cut", "message"),
+    ("network", "parallelism", "message"),
     [
         (
             nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Linear(8, 5)),
-            "units",
+            "tensor",
             r"Layer 1 \(BatchNorm1d\) cannot be sharded",
         ),
-        (nn.Sequential(nn.ReLU()), "units", "no trainable parameters"),
-        (nn.Bilinear(6, 6, 5), "units", "Bilinear, because it is not a plain sequence of layers"),
-        (twice(nn.Linear(6, 6)), "units", r"Layer 2 \(Linear\) shares weights with layer 0"),
-        (twice(nn.Linear(6, 6)), "layers", r"Layer 2 \(Linear\) shares weights with layer 0"),
-        (nn.Sequential(nn.Linear(6, 8), nn.LSTM(8, 5)), "layers", r"LSTM.*zeros of shape \[1, 8\], returned tuple"),
-        (nn.Sequential(nn.Linear(6, 8), nn.Flatten(0), nn.Linear(8, 5)), "layers", r"Flatten.* returned \[8\]"),
+        (nn.Sequential(nn.ReLU()), "tensor", "no trainable parameters"),
+        (nn.Bilinear(6, 6, 5), "tensor", "Bilinear, because it is not a plain sequence of layers"),
+        (twice(nn.Linear(6, 6)), "tensor", r"Layer 2 \(Linear\) shares weights with layer 0"),
+        (twice(nn.Linear(6, 6)), "pipeline", r"Layer 2 \(Linear\) shares weights with layer 0"),
+        (nn.Sequential(nn.Linear(6, 8), nn.LSTM(8, 5)), "pipeline", r"LSTM.*zeros of shape \[1, 8\], returned tuple"),
+        (nn.Sequential(nn.Linear(6, 8), nn.Flatten(0), nn.Linear(8, 5)), "pipeline", r"Flatten.* returned \[8\]"),
     ],
 )
-def test_unpartitionable_network_raises_usage_error_with_the_cause(network: nn.Module, cut: Cut, message: str) -> None:
+def test_unpartitionable_network_raises_usage_error_with_the_cause(
+    network: nn.Module, parallelism: Parallelism, message: str
+) -> None:
     with pytest.raises(UsageError, match=message):
-        build_split_plan(network, (6,), 2, cut)
+        build_split_plan(network, (6,), 2, parallelism)
 
 
 def test_partitioning_a_network_with_unsupported_hooks_raises_usage_error() -> None:
     network = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 5))
     network[1].register_forward_hook(lambda *_: None)
-    assert build_split_plan(network, (6,), 2, "layers").stages
+    assert build_split_plan(network, (6,), 2, "pipeline").stages
     with pytest.raises(UsageError, match=r"Layer 1 \(Tanh\) has hooks.*--parallelism pipeline"):
         build_split_plan(network, (6,), 2)
     network[2].weight.register_hook(lambda gradient: gradient / 2)
     with pytest.raises(UsageError, match=r"weights of layer 2 \(Linear\) have hooks.*--model-parallel 1"):
-        build_split_plan(network, (6,), 2, "layers")
+        build_split_plan(network, (6,), 2, "pipeline")
 
 
 def test_hybrid_parallelism_rejects_batch_norm() -> None:
     network = nn.Sequential(nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.Flatten(), nn.Linear(64, 5))
     with pytest.raises(UsageError, match=r"Layer 1 \(BatchNorm2d\) needs the whole batch.*--parallelism pipeline"):
-        build_split_plan(network, (1, 6, 6), 2, "examples")
+        build_split_plan(network, (1, 6, 6), 2, "hybrid")

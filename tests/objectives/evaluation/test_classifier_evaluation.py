@@ -7,7 +7,6 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.objectives.evaluation.classification import MAX_CLASSES, MAX_MISTAKES, evaluate_classifier
-from anabranch.objectives.evaluation.measures import classification_error
 from anabranch.types import Batch
 
 LOGITS = torch.tensor([[2.0, 0.0, 0.0], [0.0, 3.0, 0.0], [0.0, 1.0, 0.0], [5.0, 0.0, 0.0], [0.0, 0.0, 1.0]])
@@ -45,7 +44,7 @@ def test_classifier_evaluation_reports_the_correct_error_rate() -> None:
     network = nn.Sequential(nn.Linear(6, 4), nn.Dropout(0.5)).train()
     result = evaluate_classifier(network, batches(x, y, 30))
     assert network.training
-    assert result.error == classification_error(network, batches(x, y, 30))
+    assert result.error == pytest.approx(float((network.eval()(x).argmax(1) != y).double().mean()))
     assert int(result.confusion.sum()) == 100
     assert int(result.confusion.diagonal().sum()) == 100 - result.wrong
     assert len(result.mistakes) == min(result.wrong, MAX_MISTAKES)

@@ -6,8 +6,8 @@ import torch
 from torch import nn
 
 from anabranch.models import DBN
+from anabranch.objectives.evaluation.classification import evaluate_classifier
 from anabranch.objectives.evaluation.measures import (
-    classification_error,
     evaluate_layers,
     mean_loss,
     squared_output_error,
@@ -20,15 +20,11 @@ LABELS = torch.tensor([0, 0, 0, 1])
 BATCHES = [Batch(LOGITS[:3], LABELS[:3]), Batch(LOGITS[3:], LABELS[3:])]
 
 
-def test_classification_error_is_the_fraction_of_wrong_labels() -> None:
-    assert classification_error(nn.Identity(), BATCHES) == 0.25
-
-
 def test_evaluation_disables_dropout_and_restores_training_mode() -> None:
     network = nn.Dropout(0.99)
     x = torch.ones(50, 2) * torch.tensor([1.0, 2.0])
     batches = [Batch(x, torch.ones(50, dtype=torch.int64))]
-    assert classification_error(network, batches) == 0
+    assert evaluate_classifier(network, batches).error == 0
     assert network.training
 
 

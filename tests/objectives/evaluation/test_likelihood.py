@@ -49,7 +49,7 @@ def enumerate_states(rbm):
 def test_exact_and_ais_log_partition_match_brute_force_sum(rbm):
     exact = float(enumerate_states(rbm)[1].logsumexp(0))
     assert float(log_partition(rbm)) == pytest.approx(exact, abs=1e-7)
-    sampled = log_partition(rbm, steps=300, most_exact=0)
+    sampled = log_partition(rbm, steps=300, max_exact_units=0)
     assert exact - 0.3 < sampled.interval[0] < exact < sampled.interval[1] < exact + 0.3
     assert "can be reported as an AIS estimate" in str(sampled)
 
@@ -59,7 +59,7 @@ def test_ais_estimate_that_misses_a_mode_is_flagged_as_unreliable():
         torch.full((12, 12), 4.0), torch.full([12], -22.0), torch.full([12], -24.0)
     )  # all off, or all on
     examples = torch.zeros(50, 12)
-    actual = log_partition(rbm, examples, steps=50, most_exact=0)
+    actual = log_partition(rbm, examples, steps=50, max_exact_units=0)
     assert actual.value < log_partition(rbm).value - 10
     assert "is unreliable" in str(actual)
 

@@ -9,14 +9,14 @@ def test_rbm_has_the_expected_number_of_parameters_flops_and_activations() -> No
     load = Shape("contrastive", (4, 3)).load
     assert load.parameters == 4 * 3 + 4 + 3
     assert load.flop == 5 * 2 * 4 * 3  # three Gibbs passes and two weight gradients
-    assert load.activities == 3 + 4 + 3
+    assert load.activations == 3 + 4 + 3
 
 
 def test_mlp_has_the_expected_number_of_parameters_flops_and_activations() -> None:
     load = Shape("backprop", (4, 3, 2)).load
     assert load.parameters == 4 * 3 + 3 + 3 * 2 + 2
     assert load.flop == 2 * (4 * 3 + 3 * 2) + 2 * (4 * 3 + 2 * 3 * 2)  # forward, then backward
-    assert load.activities == 3 + 2 + 3
+    assert load.activations == 3 + 2 + 3
 
 
 def test_calibration_grid_omits_cases_that_exceed_the_flop_limit() -> None:

@@ -17,7 +17,7 @@ from anabranch.simulation.cluster import (
     step_seconds,
 )
 
-LOAD = Load("contrastive", parameters=1000, flop=600, activities=40)
+LOAD = Load("contrastive", parameters=1000, flop=600, activations=40)
 SPEED = Speed(
     flop_per_second=300.0,
     activities_per_second=80.0,

@@ -115,7 +115,7 @@ def test_evaluation_and_checkpoints_use_trained_batch_norm_buffers(hosting: Host
 def test_wrapped_objective_exposes_buffers_of_inner_module() -> None:
     module = network()
     penalised = Penalised(BackPropagation(module), module, 0.1)
-    load = Load("autograd", parameters=922, flop=5000, activities=22)
+    load = Load("autograd", parameters=922, flop=5000, activations=22)
     context = SimulationContext(load_cluster("laptop"), 1, None, {"training": load}, "float32")
 
     def program(comm: SimulatedCommunicator) -> list[int]:

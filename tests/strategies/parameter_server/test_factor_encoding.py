@@ -63,7 +63,7 @@ def test_auto_format_sends_sufficient_factors_only_when_smaller_than_the_gradien
     few, many = make_factors(0, 8, 8, 3), make_factors(64, 8, 8, 4)  # 3 · 16 < 64, 4 · 16 = 64
     one_shard = make_size_test([(0, 128)], itemsize=4)
     assert select_factors([few, many], "auto", one_shard) == [few]
-    assert select_factors([few, many], "vectors", one_shard) == [few, many]
+    assert select_factors([few, many], "sufficient-factors", one_shard) == [few, many]
     assert select_factors([few, many], "gradients", one_shard) == []
     assert select_factors([few, few], "auto", one_shard) == []  # summed, they are twice as many
 

@@ -30,15 +30,6 @@ def test_model_named_in_a_config_file_gets_its_defaults(tmp_path: Path) -> None:
     assert options("--config", str(tmp_path / "own.toml")).training == with_model_defaults(Config(), "lenet5").training
 
 
-@pytest.mark.parametrize(("run", "rules"), [("", 1), ("rules = 2", 3), ("rules = 3", 3)])
-def test_loading_a_saved_config_uses_the_defaults_of_the_version_that_wrote_it(
-    tmp_path: Path, run: str, rules: int
-) -> None:
-    groups = "".join(f"[{name}]\n" for name in ("data", "model", "parallel", "training", "finetuning", "run"))
-    (tmp_path / "config.toml").write_text(f"{groups}{run}\n")
-    assert options("--config", str(tmp_path / "config.toml")).run.rules == rules
-
-
 @pytest.mark.parametrize("model", ["dbn", "mlp:4-3", "nothing", "cnn:wrong"])
 def test_non_convolutional_models_keep_the_general_defaults(model: str) -> None:
     assert with_model_defaults(Config(), model) == Config()

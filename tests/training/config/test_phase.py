@@ -4,7 +4,6 @@ from typing import Any
 
 import pytest
 
-from anabranch.data.legacy.rules import translate_rules
 from anabranch.errors import UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import Convergence, FixedEpochs
@@ -91,13 +90,6 @@ def test_default_batch_sizes_depend_on_examples_per_worker(
 )
 def test_default_batch_size_shrinks_for_small_datasets(examples: int, workers: int, batch: int) -> None:
     assert default_batch_size(examples, workers) == batch
-
-
-def test_runs_from_release_0_1_0_keep_the_old_default_batch_sizes() -> None:
-    """A sweep started with that release may have remaining runs that still need defaults."""
-    assert [default_batch_size(examples, 1, translate_rules(1)) for examples in (455, 120, 3, 6400)] == [7, 2, 2, 100]
-    config = apply_tables(Config(), {"run": {"rules": 1}}, "test")
-    assert resolve_defaults(config, 455).training.batch_size == 7
 
 
 PHASE = {

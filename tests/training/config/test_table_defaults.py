@@ -7,8 +7,8 @@ from sklearn.metrics import r2_score
 
 import anabranch
 from anabranch.cli.main import main
-from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES
-from anabranch.training.config.tables import stored_config
+from anabranch.training.config.schema import Config
+from anabranch.training.config.tables import read_toml
 
 
 def make_table(rows, seed):
@@ -19,16 +19,12 @@ def make_table(rows, seed):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("rules", "model", "scale"),
-    [(CURRENT_RULES, "mlp:3-128-128-1", "robust"), (UNTYPED_RULES, "mlp:3-200-1", "standard")],
-)
-def test_target_defaults_follow_the_rules_version(tmp_path, rules, model, scale):
+def test_target_selects_the_defaults_for_tables(tmp_path):
     make_table(100, 0).to_csv(table := tmp_path / "table.csv", index=False)
-    options = ["--target", "demand", "--rules", str(rules), "--epochs", "1", "--out", str(tmp_path / "run")]
+    options = ["--target", "demand", "--epochs", "1", "--out", str(tmp_path / "run")]
     assert main(["train", "--data", str(table), *options]) == 0
-    config = stored_config(tmp_path / "run" / "config.toml")
-    assert (config.model.model, config.data.scale, config.training.schedule) == (model, scale, "cosine")
+    config = read_toml(tmp_path / "run" / "config.toml", Config())
+    assert (config.model.model, config.data.scale, config.training.schedule) == ("mlp:3-128-128-1", "robust", "cosine")
 
 
 @pytest.mark.slow
@@ -47,7 +43,7 @@ def test_target_defaults_lower_the_learning_rate_of_a_long_run_on_a_small_table(
     def find_rate(rows):
         options = {"target": "demand", "epochs": epochs, "batch_size": 50, "progress": False}
         anabranch.fit("mlp", make_table(rows, 0), out=tmp_path / str(rows), **options)
-        return stored_config(tmp_path / str(rows) / "config.toml").training.learning_rate
+        return read_toml(tmp_path / str(rows) / "config.toml", Config()).training.learning_rate
 
     assert find_rate(1200) == pytest.approx(find_rate(1300) * factor)
 
@@ -57,6 +53,6 @@ def test_target_defaults_lower_the_learning_rate_of_a_long_run_on_a_small_table(
 def test_target_defaults_keep_the_learning_rate_of_a_classifier_on_a_small_table(tmp_path):
     def find_rate(rows):
         anabranch.fit("mlp", make_table(rows, 0), target="day", batch_size=50, out=tmp_path / str(rows), progress=False)
-        return stored_config(tmp_path / str(rows) / "config.toml").training.learning_rate
+        return read_toml(tmp_path / str(rows) / "config.toml", Config()).training.learning_rate
 
     assert find_rate(1200) == find_rate(1300)

@@ -47,7 +47,7 @@ def build_layers_section(run: Run) -> Section | None:
     text = ["Images of the pretrained layers, before the network was fine-tuned."] if pretrained else []
     text += describe_layer_numbering(run)
     if not images and run.summary:
-        text.append("This run was created by an earlier version, which did not save reconstructions or samples.")
+        text.append("This run has saved no reconstructions or samples.")
     return Section("layers", "Learned features", tuple(text), tuple(parts))
 
 

@@ -1,6 +1,5 @@
 """Loading of a run directory for its HTML report. Missing files result in None or empty values."""
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -11,7 +10,6 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
 from anabranch.training.run_directory import RunDirectory, name_strategy, read_json, unreadable_error
-from anabranch.utils.option_names import to_standard_name
 
 Json = dict[str, Any]
 MAX_LOSS_POINTS = 100  # Maximum number of points in a curve of minibatch losses.
@@ -67,8 +65,7 @@ class Run:
     def strategy(self) -> str:
         """The name of the training strategy, followed by the fine-tuning strategy if one was set."""
         finetuning = self.config.get("finetuning", {}).get("finetune_strategy")
-        stored = name_strategy(self.config).removeprefix("python:")
-        training = re.sub(r"\w+(?==)", lambda name: to_standard_name(name[0]), stored)
+        training = name_strategy(self.config).removeprefix("python:")
         return f"{training}, then {finetuning}" if finetuning else training
 
     @property

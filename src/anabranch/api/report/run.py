@@ -42,7 +42,7 @@ def build_evaluation_section(run: Run) -> Section:
     if evaluation is None or "confusion" not in evaluation:
         return Section("mistakes", "Evaluation", (explain_missing_evaluation(run),))
     parts: list[Chart | Gallery | Table] = []
-    names = evaluation.get("class_names")  # Release 0.1.0 did not save class names.
+    names = evaluation.get("class_names")
     if evaluation["confusion"]:
         parts.append(build_confusion_chart(evaluation["confusion"], names))
     if evaluation.get("scores") and names:
@@ -108,10 +108,7 @@ def explain_missing_evaluation(run: Run) -> str:
         return "There are no classification results, because the run was unsupervised or the data has no labels."
     if run.summary is None:
         return "The run will be evaluated when it finishes."
-    return (
-        "This run was created by an earlier version, which did not save evaluation.json. Run it again to see the "
-        "confusion matrix and the misclassified examples."
-    )
+    return "This run has no evaluation.json. Run it again to see the confusion matrix and the misclassified examples."
 
 
 def build_confusion_chart(confusion: Sequence[Sequence[int]], names: Sequence[str] | None = None) -> Chart:
@@ -143,7 +140,7 @@ def build_misclassified_parts(folder: Path, mistakes: Sequence[Json], split: str
     """Build a gallery of the worst misclassified examples, or only a table if the examples are not images."""
     origin_key = next(
         (name for name in ORIGIN_HEADERS if mistakes and name in mistakes[0]), None
-    )  # Older runs saved no origin.
+    )  # A run may have saved no origin.
     keys = [key for key in ("row", origin_key, "label", "predicted") if key]
     rows = [
         (*(str(mistake[key]) for key in keys), *map(_format_probability, _probabilities(mistake)))
@@ -277,7 +274,7 @@ def format_introduction(run: Run) -> str:
     verb = "Trained" if summary else "Training"
     return (
         f"{verb} {model} on {data}{duration}, using {options['strategy']} {where} "
-        f"({BACKEND_LABELS.get(options['world'], options['world'])}){every}{compressed}.{sites}{data_note}"
+        f"({BACKEND_LABELS.get(options['backend'], options['backend'])}){every}{compressed}.{sites}{data_note}"
     )
 
 

@@ -10,7 +10,6 @@ from anabranch.api.report.records import Json, Run
 from anabranch.simulation.charts import staleness_chart, time_shares_chart
 from anabranch.utils.charts import Axis, Series, format_value
 from anabranch.utils.formatting import format_duration, format_link_usage, format_three_digits
-from anabranch.utils.option_names import to_standard_name, to_standard_value
 
 ENVIRONMENT_LABELS = {
     "anabranch": "Anabranch",
@@ -46,23 +45,20 @@ def build_environment_table(environment: Json) -> Table:
 
 
 def build_option_tables(config: Mapping[str, Any]) -> list[Table]:
-    """Build one table of options for each group in `config.toml`, with standard option names and values."""
+    """Build one table of options for each group in `config.toml`."""
     return [
         build_key_value_table(
             f"Options [{group}]",
             "option",
-            {format_flag(name): to_standard_value(name, value) for name, value in options.items()},
+            {format_flag(name): value for name, value in options.items()},
         )
         for group, options in config.items()
     ]
 
 
 def format_flag(name: str) -> str:
-    """Return the command-line flag for an option's name in `config.toml`.
-
-    For example, the flag for "world" is "--backend".
-    """
-    return f"--{to_standard_name(name).replace('_', '-')}"
+    """Return the command-line flag for an option's name in `config.toml`."""
+    return f"--{name.replace('_', '-')}"
 
 
 def build_key_value_table(caption: str, name_header: str, values: Mapping[str, Any]) -> Table:

@@ -23,7 +23,7 @@ from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.errors import UsageError
 from anabranch.loop.interface import spread
 from anabranch.utils import gpus
-from anabranch.utils.formatting import format_count, format_memory_size
+from anabranch.utils.formatting import format_bytes, format_count
 from anabranch.utils.launch_info import count_local_ranks, local_rank
 
 _STEPS, _EVERY, _WARM_UP, _LAYERS = 15, 5, 4, 8
@@ -42,7 +42,7 @@ class _Run:
     peak: int | None
 
     def describe_cost(self) -> str:
-        return f"{1e3 * self.seconds:.1f} ms" + (f" and {format_memory_size(self.peak)}" if self.peak else "")
+        return f"{1e3 * self.seconds:.1f} ms" + (f" and {format_bytes(self.peak)}" if self.peak else "")
 
 
 def iter_findings(width: int | None = None) -> Iterator[Finding]:

@@ -11,7 +11,6 @@ from typing import Any
 from anabranch.cli.help.sections import Section, group_options
 from anabranch.cli.help.summaries import SUMMARIES
 from anabranch.utils.command_options import CommandOption, HelpRequest
-from anabranch.utils.option_names import to_standard_value
 
 _INDENT = 26  # of the descriptions
 _WIDTHS = 60, 100
@@ -111,4 +110,4 @@ def _state_default(option: CommandOption, defaults: Any) -> str:
         return "" if option.is_positional else "Required."
     if option.is_switch:
         return "Default: on." if value else ""
-    return "" if value is None else f"Default: {to_standard_value(option.path[-1], value)}."
+    return "" if value is None else f"Default: {value}."

@@ -13,12 +13,12 @@ from anabranch.strategies.registry.declaration import AUTO
 from anabranch.training.config.arguments import find_values, list_custom_options
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.parallel import describe_strategies
-from anabranch.training.config.schema import OPTION_DECLARATIONS
+from anabranch.training.config.schema import OPTION_DECLARATIONS, STORED_FACTS
 from anabranch.utils.command_options import CommandOption
 from anabranch.utils.fields import options_of
 from anabranch.utils.formatting import capitalize_first
 from anabranch.utils.imports import is_import_path
-from anabranch.utils.option_names import STRATEGY_ALIASES, to_standard_name, to_standard_value
+from anabranch.utils.option_names import STRATEGY_ALIASES
 
 # Each topic has a title and the names of its options. The overview of `train` lists the general ones.
 GENERAL = {
@@ -43,7 +43,7 @@ GENERAL = {
 }
 # The options that only the page of a general topic adds.
 ADVANCED = {
-    "data": "categorical numeric header token-dtype tokenizer log-target sample-weight classes binarise augment rules",
+    "data": "categorical numeric header token-dtype tokenizer log-target sample-weight classes binarise augment",
     "training": "init-from defaults warm-up warm-up-steps early-momentum early-epochs decay beta2 muon-momentum "
     "penalty stop tolerance matmul compile",
     "distributed": "dirichlet-prior allreduce data-servers",
@@ -145,7 +145,8 @@ class Topics:
     """The help topics of the training command `command`, which has `options`."""
 
     def __init__(self, command: str, options: Sequence[CommandOption]) -> None:
-        self._command, self._options = command, list(_adapt_options(command, options))
+        self._command = command
+        self._options = [each for each in _adapt_options(command, options) if each.name not in STORED_FACTS]
 
     @property
     def index(self) -> dict[str, str]:
@@ -198,7 +199,7 @@ class Topics:
         if STRATEGY_ALIASES.get(name, name) in (*CATALOGUE, AUTO) or is_import_path(name):
             return [self._describe_strategy(name)]
         option_name = {"lr": "learning-rate", "models": "model"}.get(name, name)
-        if options := self._select(to_standard_name(option_name.replace("-", "_")).replace("_", "-")):
+        if options := self._select(option_name.replace("_", "-")):
             return [Section("Option", options)]
         topics = [*GENERAL, *SPECIAL, *MODELS, *CATALOGUE, "strategies", "all"]
         error = unknown_name("help topic", name, [*topics, *(option.name for option in self._options)])
@@ -255,7 +256,7 @@ class Topics:
             for option in (x for x in self._options if x.path == ("parallel", declaration.flag)):
                 text = f"{capitalize_first(declaration.help)}."
                 if declaration.default is not False:
-                    text += f" Default: {to_standard_value(option.path[-1], declaration.default_text)}."
+                    text += f" Default: {declaration.default_text}."
                 options.append(_reword(option, option.settings.metavar, text))
         shared += self._select(entry.name)  # --allreduce
         return Section(f"Strategy {entry.name}", [*options, *shared], f"{capitalize_first(entry.summary)}.")

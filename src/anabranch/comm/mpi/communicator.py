@@ -187,10 +187,6 @@ class MpiCommunicator:
         """
         return TimeSpent(self.clock() - self._blocked_time.seconds, self._blocked_time.seconds)
 
-    def spent(self) -> TimeSpent:  # deprecated
-        """Return `time_spent()`. This method is a deprecated alias."""
-        return self.time_spent()
-
     @property
     def reads_gpus(self) -> bool:
         """Whether the MPI library is CUDA-aware and accepts GPU tensors."""
@@ -401,10 +397,6 @@ class MpiCommunicator:
         """Return a communicator of the ranks on this node. Collective."""
         self._failures.guard_collective()
         return self._derive(MPI.Intracomm(self._comm.Split_type(MPI.COMM_TYPE_SHARED)))
-
-    def of_node(self) -> "MpiCommunicator":  # deprecated
-        """Return `split_by_node()`. This method is a deprecated alias."""
-        return self.split_by_node()
 
     def alone(self) -> "MpiCommunicator":
         """Return a communicator that contains only this rank. Not collective."""

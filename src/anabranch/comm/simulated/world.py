@@ -7,7 +7,6 @@ therefore needs no memory for their models.
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial
-from types import MappingProxyType
 from typing import TypeVar, cast
 
 import torch
@@ -50,7 +49,6 @@ class SimulatedWorld:
         size: Number of ranks.
         costs: Communication cost model. Default: communication takes no time.
         failures: Scheduled failures by rank. Default: no rank fails.
-        fates: Deprecated alias of `failures`.
         spans: Maximum number of timeline spans that the ledger records. Default: 0, which records only totals.
         start: Each rank's clock and totals from an interrupted simulation. Default: all ranks start at 0 seconds.
 
@@ -97,17 +95,14 @@ class SimulatedWorld:
         costs: Costs | None = None,
         *,
         failures: Mapping[int, ScheduledFailure] = NO_FAILURES,
-        fates: Mapping[int, ScheduledFailure] = MappingProxyType({}),  # deprecated
         spans: int = 0,
         start: Sequence[Account] = (),
     ) -> None:
         if size < 1:
             raise UsageError(f"Cannot simulate {size} ranks. Pass a size of 1 or more.")
-        if failures and fates:  # deprecated
-            raise UsageError("`fates` is a deprecated alias of `failures`. Pass only `failures`.")
         self.size = size
         self.costs: Costs = costs or ZeroCosts()
-        self._failures = failures or fates  # deprecated
+        self._failures = failures
         self._spans, self._start = spans, start
         self.ledger = Ledger(size, spans, start)
 
@@ -203,11 +198,6 @@ class SimulatedCommunicator:
         """A communicator of the same ranks whose messages take no virtual time, for example for checkpointing."""
         return SimulatedCommunicator(self._group.untimed, self.rank)
 
-    @cached_property
-    def offstage(self) -> "SimulatedCommunicator":  # deprecated
-        """Deprecated alias of `untimed`."""
-        return self.untimed
-
     @property
     def virtual_time(self) -> "SimulatedCommunicator":
         """The virtual clock of this rank. The communicator implements `VirtualTime`, so this is `self`."""
@@ -244,12 +234,6 @@ class SimulatedCommunicator:
             return TimeSpent(self._group.scheduler.turn_seconds(self._coroutine), None)
         account = self._group.ledger.account(self._coroutine.rank)
         return TimeSpent(account.computing, account.waiting + account.communicating)
-
-    def spent(  # deprecated
-        self,
-    ) -> TimeSpent:
-        """Return `time_spent()`. This method is a deprecated alias."""
-        return self.time_spent()
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         """Reduce `x` over all ranks in rank order, in place."""
@@ -400,10 +384,6 @@ class SimulatedCommunicator:
     def count_nodes(self) -> int:
         """Return the number of simulated nodes that the ranks run on. Not collective."""
         return len(group_by_node(self._group.members, self._group.links.same_node))
-
-    def of_node(self) -> "SimulatedCommunicator":  # deprecated
-        """Return `split_by_node()`. This method is a deprecated alias."""
-        return self.split_by_node()
 
     def alone(self) -> "SimulatedCommunicator":
         """Return a communicator that contains only this rank. Its operations take no virtual time."""

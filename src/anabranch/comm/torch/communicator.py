@@ -314,10 +314,6 @@ class TorchCommunicator:
         """
         return TimeSpent(self.clock() - self._process.blocked_seconds, self._process.blocked_seconds)
 
-    def spent(self) -> TimeSpent:  # deprecated
-        """Return `time_spent()`. This method is a deprecated alias."""
-        return self.time_spent()
-
     @_translate_errors
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         """Reduce `x` in place over all ranks, in rank order."""
@@ -525,7 +521,7 @@ class TorchCommunicator:
         if self.size > 1:
             raise Unsupported(
                 "torch.distributed does not support MPI-style one-sided windows. "
-                f"Use a dedicated server with {flag('server')} ranks:1, or use {flag('world')} mpi."
+                f"Use a dedicated server with {flag('server')} ranks:1, or use {flag('backend')} mpi."
             )
         yield LocalWindow(local)
 
@@ -550,10 +546,6 @@ class TorchCommunicator:
         node_comm = self.split(machines.index(machines[self.rank]))
         assert node_comm is not None
         return node_comm
-
-    def of_node(self) -> "TorchCommunicator":  # deprecated
-        """Return `split_by_node()`. This method is a deprecated alias."""
-        return self.split_by_node()
 
     def alone(self) -> "TorchCommunicator":
         """Return a communicator that contains only this rank. Not collective."""

@@ -25,7 +25,9 @@ def open_worker_mesh(world: Communicator, worker: Communicator, device: torch.de
     Torch's sharding needs a default process group. Unless the user has one, the worker's ranks form it meanwhile.
     """
     if obstacle := find_obstacle(worker, device, None):
-        raise UsageError(f"{flag('cut', 'fsdp')} cannot be used, because {obstacle}. Give each process its own GPU.")
+        raise UsageError(
+            f"{flag('parallelism', 'fsdp')} cannot be used, because {obstacle}. Give each process its own GPU."
+        )
     backend = "gloo" if device.type == "cpu" else LIBRARIES[device.type].name
     group = _add_groups(world, worker, backend) if dist.is_initialized() else _start_default_group(worker, backend)
     try:
@@ -46,8 +48,8 @@ def _add_groups(world: Communicator, worker: Communicator, backend: str) -> dist
     members = {tuple(ranks) for ranks in all_gather_object(world, all_gather_object(worker, dist.get_rank()))}
     if sorted(rank for ranks in members for rank in ranks) != list(range(dist.get_world_size())):
         raise UsageError(
-            f"{flag('cut', 'fsdp')} needs a default process group of exactly the {world.size} training processes, or "
-            f"none, but it has {dist.get_world_size()}. Destroy it before training."
+            f"{flag('parallelism', 'fsdp')} needs a default process group of exactly the {world.size} training "
+            f"processes, or none, but it has {dist.get_world_size()}. Destroy it before training."
         )
     group: dist.ProcessGroup = dist.new_subgroups_by_enumeration([list(x) for x in sorted(members)], backend=backend)[0]  # type: ignore[no-untyped-call]
     return group

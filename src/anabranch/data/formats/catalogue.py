@@ -1,11 +1,9 @@
 """The registry of file formats, and the selection of a reader by file extension or by a file's first bytes."""
 
 import os
-from functools import partial
 from importlib import import_module
 from pathlib import Path
 
-from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrays.matlab import read_hdf5, read_mat
 from anabranch.data.formats.arrays.numpy_files import read_npy, read_npz
 from anabranch.data.formats.arrays.torch_files import read_safetensors, read_torch
@@ -43,53 +41,39 @@ UNSUPPORTED_FORMATS: dict[str, str] = {
 """
 
 
-def _lazy_reader(module: str, name: str, **options: Behavior) -> TableReader:
+def _lazy_reader(module: str, name: str) -> TableReader:
     """Return a table reader that imports its module on first use.
 
     Importing pandas eagerly would double the start-up time.
     """
 
     def read(path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
-        reader = partial(getattr(import_module(f"anabranch.data.{module}"), name), **options)
-        content: Content = reader(path, labels) if schema is None else reader(path, labels, schema)
+        content: Content = getattr(import_module(f"anabranch.data.tables.{module}"), name)(path, labels, schema)
         return content
 
     return read
 
 
-def _table_readers(behavior: Behavior) -> dict[str, TableReader]:
-    """Return a map from file extension to reader for the table formats that support column names."""
-    text_module = "legacy.tables" if behavior.line_by_line_tables else "formats.tables.delimited"
-    read_parquet = _lazy_reader("formats.tables.parquet", "read_parquet", behavior=behavior)
-    return {
-        **dict.fromkeys(TEXT_SUFFIXES, _lazy_reader(text_module, "read_table", behavior=behavior)),
-        **dict.fromkeys((".parquet", ".feather", ".arrow"), read_parquet),
-        ".arff": _lazy_reader("formats.tables.delimited", "read_arff", behavior=behavior),
-    }
-
-
-def _svmlight_reader(behavior: Behavior) -> TableReader:
-    return _lazy_reader("formats.tables.svmlight", "read_svmlight", behavior=behavior)
-
-
-def _readers(behavior: Behavior) -> dict[str, Reader]:
-    """Return all built-in readers, by file extension."""
-    return {
-        **_table_readers(behavior),
-        **dict.fromkeys(_SVMLIGHT_SUFFIXES, _svmlight_reader(behavior)),
-        ".npz": partial(read_npz, behavior=behavior),
-        ".npy": partial(read_npy, behavior=behavior),
-        ".mat": partial(read_mat, behavior=behavior),
-        **dict.fromkeys((".h5", ".hdf5", ".hdf"), partial(read_hdf5, behavior=behavior)),
-        **dict.fromkeys((".pt", ".pth"), partial(read_torch, behavior=behavior)),
-        ".safetensors": read_safetensors,
-    }
-
-
-_SVMLIGHT_SUFFIXES = (".svmlight", ".libsvm", ".svm")
 TEXT_SUFFIXES = (".csv", ".tsv", ".tab", ".txt", ".dat", ".data")
-TABLE_SUFFIXES = tuple(_table_readers(CURRENT))  # Extensions of the table formats that can have column names.
-FORMATS: dict[str, Reader] = _readers(CURRENT)
+_NAMED_READERS = {
+    **dict.fromkeys(TEXT_SUFFIXES, _lazy_reader("delimited", "read_table")),
+    **dict.fromkeys((".parquet", ".feather", ".arrow"), _lazy_reader("parquet", "read_parquet")),
+    ".arff": _lazy_reader("delimited", "read_arff"),
+}
+TABLE_SUFFIXES = tuple(_NAMED_READERS)  # Extensions of the table formats that can have column names.
+_TABLE_READERS = {
+    **_NAMED_READERS,
+    **dict.fromkeys((".svmlight", ".libsvm", ".svm"), _lazy_reader("svmlight", "read_svmlight")),
+}
+FORMATS: dict[str, Reader] = {
+    **_TABLE_READERS,
+    ".npz": read_npz,
+    ".npy": read_npy,
+    ".mat": read_mat,
+    **dict.fromkeys((".h5", ".hdf5", ".hdf"), read_hdf5),
+    **dict.fromkeys((".pt", ".pth"), read_torch),
+    ".safetensors": read_safetensors,
+}
 """The reader for each supported file extension, such as ".csv". Add an entry to support another format."""
 DEFAULT_DATASET = "digits"
 COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".zip")  # For text tables. Other readers detect compression themselves.
@@ -101,7 +85,6 @@ def read_content(
     schema: Schema | None = None,
     *,
     header: Header | None = None,
-    behavior: Behavior = CURRENT,
 ) -> Content:
     """Read a data file or folder with the reader for its format.
 
@@ -110,35 +93,31 @@ def read_content(
         labels: Column, array or file that contains the labels. Default: detect it.
         schema: Expected columns, if the file is a table.
         header: Whether a text table has a header row. Default: detect it.
-        behavior: Version-dependent reading rules.
     """
     if header is not None:
         if path.is_dir() or (format_suffix(path) in FORMATS and format_suffix(path) not in TEXT_SUFFIXES):
             raise UsageError(f"{flag('header')} applies only to text tables, but {path} is not one. Remove the option.")
         from anabranch.data.tables.delimited import make_reader_with_header  # imports pandas
 
-        return make_reader_with_header(header, behavior)(path, labels, schema)
+        return make_reader_with_header(header)(path, labels, schema)
     if path.is_dir():
         if (marker := next((name for name in UNSUPPORTED_FORMATS if (path / name).is_file()), None)) is not None:
             raise UsageError(UNSUPPORTED_FORMATS[marker].format(path=path, name=str(path)))
-        return read_folder(path, labels, behavior=behavior, may_lack_classes=bool(schema and schema.may_lack_classes))
+        return read_folder(path, labels, may_lack_classes=bool(schema and schema.may_lack_classes))
     if not os.access(path, os.R_OK):
         raise UsageError(f"Cannot read {path}. Check its permissions.")
-    if schema is not None and format_suffix(path) in TABLE_SUFFIXES:
-        return _table_readers(behavior)[format_suffix(path)](path, labels, schema)
-    if schema is not None and format_suffix(path) in _SVMLIGHT_SUFFIXES:
-        return _svmlight_reader(behavior)(path, labels, schema)
-    readers = FORMATS if behavior.typed_columns else FORMATS | _readers(behavior)  # Users may have changed FORMATS.
-    reader = readers.get(format_suffix(path)) or _sniff_binary_reader(path)
+    if schema is not None and format_suffix(path) in _TABLE_READERS:
+        return _TABLE_READERS[format_suffix(path)](path, labels, schema)
+    reader = FORMATS.get(format_suffix(path)) or _sniff_binary_reader(path)
     if reader is not None:
         return reader(path, labels)
     if format_suffix(path) in UNSUPPORTED_FORMATS:
         raise UsageError(UNSUPPORTED_FORMATS[format_suffix(path)].format(path=path, name=str(path)))
     from anabranch.data.tables.delimited import read_unknown_text  # imports pandas
 
-    if schema is not None and not schema.is_typed(typed_columns=behavior.typed_columns):
-        schema = Schema()  # Such files had to be numeric before columns had types.
-    if (content := read_unknown_text(path, labels, schema, behavior=behavior)) is not None:
+    if schema is not None and not schema.is_typed:
+        schema = Schema()  # Without column types, such a file must be numeric.
+    if (content := read_unknown_text(path, labels, schema)) is not None:
         return content
     raise UsageError(
         f"Cannot determine the file type of {path}. Use one of {', '.join(FORMATS)}, or a folder of images. "

@@ -32,7 +32,7 @@ class Content:
         words: Category names for each column of `x` that holds category codes. None if `x` has neither categorical
             columns nor missing values (NaN).
         weights: Sample weights of shape [n] for the examples in `x`.
-        table: Types of the columns, if the data are a table that was read with `Behavior.typed_columns`. Dates are
+        table: Types of the columns, if the data are a table that was read with them. Dates are
             in `x` as seconds since 1970.
         rows: Index in the source table of each row of `x`, or None if no row was dropped.
         raw_cells: Cells of the columns in `Schema.keep`, by name, as strings that are exactly as written.
@@ -76,11 +76,10 @@ class Schema:
         keep: Columns whose cells are returned unparsed in `Content.raw_cells`, given like `ignored`.
         keep_constant: Whether text columns with a single value are features, as a model of the data needs. They always
             are in a table without labels.
-        spreadsheet_notation: The flag of that name in `Behavior`.
-        checked: `Behavior.checked_tables`.
+        is_verbatim: Whether a row of totals is an example, and categories that differ in their spaces are distinct.
+        is_training: Whether the table is the one on which the stored `table` was inferred.
         problem: The user's choice between classes and regression, if there is one.
         keep_unlabeled: Whether a training table keeps its rows without a label; see `Content.unlabeled`.
-        adopted_day_order: The flag of that name in `Behavior`.
         may_lack_classes: Whether the classes are known, so that a single subfolder of images is one of them.
     """
 
@@ -95,21 +94,16 @@ class Schema:
     numeric: tuple[str, ...] = ()
     keep: tuple[str, ...] = ()
     keep_constant: bool = False
-    spreadsheet_notation: bool = False
-    checked: bool = False
+    is_verbatim: bool = False
+    is_training: bool = False
     problem: str | None = None
     keep_unlabeled: bool = False
-    adopted_day_order: bool = True
     may_lack_classes: bool = False
 
-    def is_typed(self, *, typed_columns: bool) -> bool:
-        """Return whether the table's columns have types: stored ones, or new ones if `typed_columns` is set."""
-        return self.table is not None or (typed_columns and self.encoding is None)
-
-
-def default_schema(*, typed_columns: bool) -> Schema:
-    """Return the schema for a reader that is given none. Without `typed_columns`, it accepts only numeric features."""
-    return Schema(encoding=None if typed_columns else ())
+    @property
+    def is_typed(self) -> bool:
+        """Whether the table's columns have types: stored ones, or new ones that are inferred."""
+        return self.table is not None or self.encoding is None
 
 
 class Reader(Protocol):

@@ -1,10 +1,11 @@
 """Reading of text files for language models, as consecutive windows of tokens."""
 
 import codecs
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal, Protocol
+from typing import Protocol
 
 import numpy as np
 import torch
@@ -12,26 +13,23 @@ from torch import Tensor
 
 from anabranch.data.examples import Examples
 from anabranch.data.formats.catalogue import (
-    COMPRESSION_SUFFIXES,
     DEFAULT_DATASET,
     FORMATS,
     TEXT_SUFFIXES,
     format_suffix,
 )
-from anabranch.data.formats.encodings import advise_conversion, detect_wide_encoding, is_binary
 from anabranch.data.formats.json_text import JSON_SUFFIXES, extract_documents, starts_like_json
 from anabranch.data.tables.text import open_decompressed, translate_read_errors
 from anabranch.errors import DataError, UsageError, flag
+from anabranch.utils.decoding import detect_encoding
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 
 DOCUMENT_SEPARATOR = "\n\n"  # For a tokenizer that has no token to end a text.
-_COMPRESSED_SUFFIXES = (".zst", ".zstd", ".lz4", ".7z", ".tgz")  # These are not decompressed.
-_ARCHIVE_SUFFIXES = (*_COMPRESSED_SUFFIXES, ".tar")
+_ARCHIVE_SUFFIXES = (".zst", ".zstd", ".lz4", ".7z", ".tgz", ".tar")  # These are not decompressed.
+_SAMPLE_BYTES = 1 << 16
+_CONTROL = re.compile(rb"[\x00-\x08\x0e-\x19\x1c-\x1f]")  # Without whitespace, escape and the end-of-file mark of DOS.
 _CHUNK_CHARACTERS = 1 << 20  # Tokenizers need about a hundred times the memory of their input.
-
-Policy = Literal["text", "bytes", "anything"]
-"""What a model reads: only text, also binary files as bytes, or also any file whose text cannot be extracted."""
 
 
 class Tokenizer(Protocol):
@@ -86,7 +84,8 @@ def _decode(content: bytes, name: str, reader: str) -> str:
         return content.decode().removeprefix("\N{BYTE ORDER MARK}")
     except UnicodeDecodeError as error:
         raise DataError(
-            f"{name} is not UTF-8 (at byte {error.start:,}), which {reader} requires. {advise_conversion(content)}"
+            f"{name} is not UTF-8 (at byte {error.start:,}), which {reader} requires. "
+            "Save it as UTF-8, or convert it with: iconv -f ENCODING -t utf-8"
         ) from error
 
 
@@ -119,8 +118,8 @@ def read_text(
     field: str | None = None,
     *,
     raw: bool = False,
-    policy: Policy = "bytes",
-    drops_mark: bool = False,
+    takes_binary: bool = True,
+    keeps_mark: bool = False,
 ) -> Text:
     """Read the file at the path `name`, which holds plain text or JSON records, and may be compressed.
 
@@ -128,31 +127,20 @@ def read_text(
         name: Path of the file.
         tokenizer: The model's tokenizer.
         field: Field of the JSON records that holds the text. Default: detected.
-        raw: Whether to take JSON and UTF-16 as they are, as release 0.2 did.
-        policy: What else the file may hold.
-        drops_mark: Whether to leave out a byte-order mark, which only a tokenizer of bytes would read.
+        raw: Whether to take JSON and UTF-16 as they are.
+        takes_binary: Whether the model also reads a binary file, as bytes.
+        keeps_mark: Whether to keep a byte-order mark, which only a tokenizer of bytes would read.
     """
-    path = find_text_file(name)
-    try:
-        return _read_text(name, tokenizer, field, raw=raw, policy=policy, drops_mark=drops_mark)
-    except (DataError, UsageError) as error:
-        # A file that is named as compressed, or as a table or an array, is surely not meant as bytes.
-        is_known = path.suffix.lower() in {*COMPRESSION_SUFFIXES, *_COMPRESSED_SUFFIXES, *FORMATS} - {*TEXT_SUFFIXES}
-        if policy != "anything" or field is not None or is_known or not path.stat().st_size:
-            raise
-        notice(f"{name} is read as bytes, as it is. {error.marked}")
-        with translate_read_errors(path):
-            return Text(tokenizer.encode(path.read_bytes(), name))
-
-
-def _read_text(
-    name: str, tokenizer: Tokenizer, field: str | None, *, raw: bool, policy: Policy, drops_mark: bool
-) -> Text:
     content, suffix = _read_file(name)
+    if not keeps_mark:
+        content = content.removeprefix(codecs.BOM_UTF8)
     if raw:
         return Text(tokenizer.encode(content, name))
     sources = []
-    if codec := detect_wide_encoding(content):
+    codec = detect_encoding(content, _SAMPLE_BYTES)
+    is_wide = codec and codec.startswith(("utf-16", "utf-32"))
+    # Token ids of two or four bytes can be valid there too, but the smallest ones are control characters.
+    if codec and is_wide and not _CONTROL.search(content[:_SAMPLE_BYTES].decode(codec, "ignore").encode()):
         sources.append(codec[:6].upper())
         try:
             content = content.decode(codec).encode()
@@ -160,8 +148,6 @@ def _read_text(
             raise DataError(
                 f"{name} begins as {sources[0]}, but is invalid at byte {error.start:,}. Save it again as UTF-8."
             ) from error
-    if drops_mark:
-        content = content.removeprefix(codecs.BOM_UTF8)
     if suffix in JSON_SUFFIXES or starts_like_json(content):
         try:
             documents, field = extract_documents(_decode(content, name, "JSON"), name, field)
@@ -172,18 +158,26 @@ def _read_text(
         else:
             sources.append(format_count(len(documents), "JSON record") + (f", field '{field}'" if field else ""))
             return Text(tokenizer.encode_documents(documents, name), ", ".join(sources))
-    if is_binary(content):
+    if _is_binary(content):
         remedy = f"If it holds token ids, rename it to end in .bin, or set their type with {flag('token_dtype')}."
-        if policy == "text":
+        if not takes_binary:
             raise DataError(f"{name} is a binary file, but the model needs text or token ids. {remedy}")
         if suffix != ".bin":
             notice(f"{name} is a binary file, and is read as bytes. {remedy}")
     return Text(tokenizer.encode(content, name), ", ".join(sources))
 
 
+def _is_binary(content: bytes) -> bool:
+    """Return whether the start of `content` has more control characters than a text has."""
+    sample = content[:_SAMPLE_BYTES]
+    is_utf8 = "\N{REPLACEMENT CHARACTER}" not in sample.decode(errors="replace")[:-1]
+    allowed = 0.1 if is_utf8 else 0.02  # Zeros may separate the documents of a text.
+    return len(_CONTROL.findall(sample)) > max(4, allowed * len(sample))
+
+
 def looks_like_prose(sample: bytes) -> bool:
     """Return whether `sample` consists mostly of words, unlike a table of numbers or a binary file."""
-    text = sample.decode(detect_wide_encoding(sample) or "utf-8", errors="replace")
+    text = sample.decode(detect_encoding(sample) or "utf-8", errors="replace")
     visible = "".join(text.split())
     has_columns = text.count("\t") >= text.count("\n") > 0
     return len(visible) >= 200 and not has_columns and sum(map(str.isalpha, visible)) > 0.6 * len(visible)

@@ -91,12 +91,8 @@ class TokenFile:
         return np.frombuffer(sample_bytes(self.copy or self.path, blocks, self.offset), self.dtype)
 
 
-def inspect_token_files(
-    paths: Sequence[Path], dtype: TokenDtype | None, vocabulary: int, *, checks_all: bool = True
-) -> list[TokenFile]:
+def inspect_token_files(paths: Sequence[Path], dtype: TokenDtype | None, vocabulary: int) -> list[TokenFile]:
     """Return the layout of each file. Those that do not state their type have the type `dtype`, or one that is guessed.
-
-    Without `checks_all`, the guess rests on a few files, as under `rules` up to version 6.
 
     Raises:
         DataError: A file is truncated, or holds something other than integers, or the files differ in type.
@@ -109,15 +105,9 @@ def inspect_token_files(
             content = "the type of its ids" if file.copy else f"that it holds {file.dtype.name}"
             raise UsageError(f"{file.path} states {content}. Remove {flag('token_dtype', dtype)}.")
         return [file for file in stated.values() if file]
-    guesses = _guess_all(raw, vocabulary) if checks_all else _guess_some(raw, vocabulary)
+    guesses = _guess_all(raw, vocabulary)
     chosen, reason = _confirm_dtype(dtype, guesses) if dtype else _choose_dtype(guesses, vocabulary)
     return [file or _make_raw_layout(path, chosen, reason) for path, file in stated.items()]
-
-
-def _guess_some(paths: Sequence[Path], vocabulary: int) -> Guesses:
-    picked = pick_evenly(paths, _FULLY_SAMPLED_FILES)
-    guesses = {path: guess_dtype(sample_bytes(path), vocabulary, trusts_few_ids=True) for path in picked}
-    return {path: guess for path, guess in guesses.items() if guess}
 
 
 def _guess_all(paths: Sequence[Path], vocabulary: int) -> Guesses:
@@ -131,7 +121,11 @@ def _guess_all(paths: Sequence[Path], vocabulary: int) -> Guesses:
         if guess:
             guesses[path] = guess
             confirmed.add(guess[0])
-    return guesses or _guess_some([max(paths, key=lambda path: path.stat().st_size)], vocabulary)
+    if guesses:
+        return guesses
+    largest = max(paths, key=lambda path: path.stat().st_size)
+    guess = guess_dtype(sample_bytes(largest), vocabulary, trusts_few_ids=True)
+    return {largest: guess} if guess else {}
 
 
 def _confirm_dtype(dtype: TokenDtype, guesses: Guesses) -> tuple[str, str]:

@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 from torch.utils.data import Dataset as TorchDataset
 
-from anabranch.data.config import DataConfig, LogTarget
+from anabranch.data.config import DataConfig, Holdout, LogTarget, Upgrade
 from anabranch.data.dataset import Dataset
 from anabranch.data.division import FindIds, Pool, RawSplits, assemble
 from anabranch.data.examples import Examples
@@ -20,7 +20,6 @@ from anabranch.data.labels import Problem, is_regression, weight_tensor
 from anabranch.data.lazy.columns import Collate, Columns
 from anabranch.data.lazy.lazy_dataset import LazyArray
 from anabranch.data.lazy.torch_datasets import ItemSource, StreamSource
-from anabranch.data.legacy.rules import STABLE_RULES, UNTYPED_RULES, Rules, translate_rules
 from anabranch.data.parts import from_arrays, from_content
 from anabranch.data.preparation import Preparation
 from anabranch.data.program.conversion import arrays_from_pair, arrays_from_torch, match_input_form
@@ -97,9 +96,7 @@ def as_dataset(
     own_module: bool = False,
     labels: str | None = None,
     header: Header | None = None,
-    rules: Rules = STABLE_RULES,
     reload_each_epoch: bool = False,
-    anew: bool = False,  # deprecated
     length: int | None = None,
     dtype: torch.dtype = torch.float32,
     as_pictures: Callable[[Array], bool] | None = None,
@@ -122,6 +119,8 @@ def as_dataset(
     mixed_units: bool = False,
     classes: int | Sequence[str] | None = None,
     shared: Preparation | None = None,
+    holdout: Holdout = "content",
+    upgrade: Upgrade | None = None,
 ) -> tuple[Dataset, Shape | None]:
     """Convert arrays, tensors, a DataFrame, a PyTorch dataset or loader, or a name or path to a `Dataset`.
 
@@ -137,10 +136,7 @@ def as_dataset(
             `scale="auto"` scales only 8-bit integers and the arrays that `as_pictures` accepts.
         labels: Name of the column or array that holds the labels. Default: detected.
         header: Whether a text table has a header row. Default: detected.
-        rules: Version of the loading behavior. By default a table gets the inputs that release 0.2 gave it. 7 is the
-            version of `train` and `fit`.
         reload_each_epoch: Whether the items of a PyTorch dataset are read again in every epoch instead of once.
-        anew: Deprecated alias of `reload_each_epoch`.
         length: Number of examples per epoch for an `IterableDataset`.
         dtype: Dtype of the scaled features.
         as_pictures: Callback that decides whether integer features are pixels, to be divided by their maximum. By
@@ -164,7 +160,10 @@ def as_dataset(
         generative: Whether the data are for a model of the features, such as a DBN, which keeps constant columns.
         mixed_units: Whether a table is encoded for an RBM whose visible units suit each column.
         classes: Number of classes, or their names. Default: inferred from the labels.
-        shared: The preparation of other data, which is applied instead of being fitted to these.
+        shared: The preparation of a stored run or of a job, which is applied instead of being fitted to these data.
+        holdout: How a table's test rows are chosen: by their "content", or by their positions, either "stratified" or
+            at "random".
+        upgrade: Callback that adapts the reading to a stored run.
 
     Returns:
         The dataset, which stores examples as flat rows, and the original shape of one example. The shape is None if the
@@ -198,8 +197,7 @@ def as_dataset(
         return _with_ids(data, find_ids) if find_ids else data, None
     if isinstance(data, str):
         return build(data, read(data, config, None if test is None else str(test), weights), config), None
-    lazy = reload_each_epoch or anew  # deprecated alias
-    content, scalars = _collect_arrays(data, test, config, collate_fn, columns, lazy=lazy, length=length)
+    content, scalars = _collect_arrays(data, test, config, collate_fn, columns, lazy=reload_each_epoch, length=length)
     if any_targets and config.problem != "regression":
         targets = [y for y in (content.y, content.y_test) if y is not None and y.dtype.kind in "biuf"]
         config = replace(config, regression=config.regression or not all(map(looks_like_classes, targets)))
@@ -219,12 +217,11 @@ def _build_dataset(
 
 
 def _convert_table(data: Source, test: Source | None, config: DataConfig, weights: object) -> RawSplits:
-    if config.behavior.typed_columns:
+    if config.schema.is_typed:
         content = table_content(data, None, config.labels, config.schema, weights=weights)
         content = content if test is None else add_test_frame(content, data, test, config)
-    else:  # All earlier versions read DataFrames alike.
-        config = replace(config, behavior=translate_rules(UNTYPED_RULES))
-        content = table_content(data, test, config.labels, config.schema, config.behavior)
+    else:
+        content = table_content(data, test, config.labels, config.schema)
     return from_content(content, "the table", config, keep_features=False, own_numbers=config.own_module)
 
 
@@ -319,10 +316,8 @@ def _resolve_config(content: Content, config: DataConfig, as_pictures: Callable[
             "torch.nn.functional.mse_loss."
         )
     if config.own_module and scale == "auto" and x.dtype.kind in "iu" and x.dtype.itemsize >= _MIN_ID_BYTES:
-        when = config.behavior.scale_wide_integers
-        scaled = when == "always" or (when == "if_images" and as_pictures is not None and as_pictures(x))
-        scale = "auto" if scaled else "none"
-    return replace(config, scale=scale, problem="regression" if regressed else "classification")
+        scale = "auto" if as_pictures is not None and as_pictures(x) else "none"
+    return replace(config, holdout="random", scale=scale, problem="regression" if regressed else "classification")
 
 
 def _has_fractions(y: Array) -> bool:
@@ -336,7 +331,7 @@ def _convert_arrays(content: Content, config: DataConfig) -> RawSplits:
     """
     x, y, own_module = content.x, content.y, config.own_module
     text_labels = y is not None and y.dtype.kind in "OSU" and not isinstance(x, LazyArray)
-    raw_labels = config.regression or config.behavior.raw_labels or (own_module and not text_labels)
+    raw_labels = config.regression or config.keeps_labels or (own_module and not text_labels)
     if raw_labels and config.problem != "regression":
         parts = from_arrays(x, y, content.x_test, content.y_test, "the data", regression=config.regression)
     else:

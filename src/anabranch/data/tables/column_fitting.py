@@ -36,7 +36,7 @@ _MAX_TAIL_SAMPLE = 100_000
 _BLOCK_VALUES = 1 << 21
 
 _DAILY_HARMONICS, _YEARLY_HARMONICS = 3, 2
-_CHECKED_YEARS = 1.5  # Until the seasons repeat, yearly waves can also express a straight trend.
+_MIN_YEARS = 1.5  # Until the seasons repeat, yearly waves can also express a straight trend.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +49,6 @@ class FitOptions:
         dates: Indices of the date columns.
         integers_as_categories: Whether integer columns are one-hot encoded, unless they hold only 0 and 1.
         generative: Whether the model describes the table itself, so that rare categories matter.
-        checked: `Behavior.checked_tables`. The scaling "standard" then does not clip.
         compress: Whether far tails may be compressed.
         binary_two_values: Whether a numeric column with only two values becomes 0 and 1, under any `scale`.
     """
@@ -58,7 +57,6 @@ class FitOptions:
     dates: Collection[int] = ()
     integers_as_categories: bool = False
     generative: bool = False
-    checked: bool = False
     compress: bool = True
     binary_two_values: bool = False
 
@@ -82,7 +80,7 @@ def fit_typed_encoding(train: Examples, words: CategoryNames, names: Sequence[st
             columns.append(_fit_number(name, values, options))
     if options.scale in ("standard", "robust"):
         columns = _standardize(columns, train, options)
-    if options.checked and options.scale == "standard":
+    if options.scale == "standard":
         columns = [replace(column, number=column.number and replace(column.number, clip=False)) for column in columns]
     return tuple(columns)
 
@@ -268,11 +266,9 @@ def _fit_date(name: str, seconds: Array, options: FitOptions) -> Column:
     weekly = span >= 13 * DAY and len(weekdays) > 1 and np.median(np.diff(days)) < 28
     calendar = Calendar(
         daily=min(_DAILY_HARMONICS, hours // 2) if span >= DAY else 0,
-        yearly=min(_YEARLY_HARMONICS, months // 2)
-        if span >= (_CHECKED_YEARS if options.checked else 0.9) * YEAR
-        else 0,
+        yearly=min(_YEARLY_HARMONICS, months // 2) if span >= _MIN_YEARS * YEAR else 0,
         weekdays=weekdays if weekly else (),
         unit_interval=unit_interval,
-        monthly=bool(options.checked and not options.generative and span >= 90 * DAY and np.median(np.diff(days)) < 28),
+        monthly=bool(not options.generative and span >= 90 * DAY and np.median(np.diff(days)) < 28),
     )
     return replace(column, date=calendar)

@@ -175,13 +175,9 @@ class Column:
         return len(self.categories) == 1 or (self.number is not None and self.number.low == self.number.high)
 
     def as_json(self) -> dict[str, Any]:
-        """Return a JSON-serializable dict. An untyped column has only the fields that earlier releases know."""
+        """Return a JSON-serializable dict without the fields that are unset."""
         always = "name", "categories", "fill", "indicator"
         content = asdict(self)
-        if self.date and not self.date.monthly:
-            del content["date"]["monthly"]
-        if self.number and not self.number.two_values:
-            del content["number"]["two_values"]
         return {name: value for name, value in content.items() if name in always or value not in (None, ())}
 
     @classmethod

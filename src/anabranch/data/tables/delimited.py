@@ -5,7 +5,6 @@
 """
 
 import re
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -17,10 +16,8 @@ from typing import IO, Any
 import numpy as np
 import pandas as pd
 
-from anabranch.data.config import CURRENT, Behavior
-from anabranch.data.formats.content import Content, Header, Schema, TableReader, default_schema
+from anabranch.data.formats.content import Content, Header, Schema, TableReader
 from anabranch.data.labels import find_name_indices
-from anabranch.data.tables.cells import COMPACT, MARKED
 from anabranch.data.tables.detection import detect as detect_layout
 from anabranch.data.tables.detection import detect_with_marks, detect_with_years
 from anabranch.data.tables.encoding import CategoryNames
@@ -32,9 +29,8 @@ from anabranch.data.tables.svmlight import read_svmlight
 from anabranch.data.tables.table import Table, downcast_frame
 from anabranch.data.tables.text import (
     BLOCK,
-    FALLBACK_ENCODINGS,
     TableLayout,
-    detect_encoding,
+    find_encoding,
     has_padded_integer,
     iter_records,
     iter_text_blocks,
@@ -64,38 +60,27 @@ def read_table(
     schema: Schema | None = None,
     /,
     detect: Callable[[str], TableLayout] = detect_layout,
-    *,
-    behavior: Behavior = CURRENT,
 ) -> Content:
     """Read features and labels from a text table, which may be compressed with gzip, bzip2, xz or zip.
 
     The separator, decimal mark, header and encoding are detected. Empty rows, titles, comments and footers are skipped.
     See `extraction.extract_content` for how the label and feature columns are selected.
     """
-    schema = schema or default_schema(typed_columns=behavior.typed_columns)
+    schema = schema or Schema(encoding=None)
     if schema.table and detect is detect_layout:
         detect = partial(_detect_with_schema, schema, None)
-    elif schema.spreadsheet_notation and detect is detect_layout:
+    elif schema.is_typed and detect is detect_layout:
         detect = detect_with_years
     with translate_read_errors(path):
-        with open_decompressed(path) as file:
-            declared = detect_encoding(file, path)
-        for encoding in _candidate_encodings(declared):
-            try:
-                parser = _TableParser(path, encoding, _allow_marks(detect, schema))
-                table = parser.parse_table(schema)
-                rows = len(table)
-                content = extract_with_sidecar(table, labels, schema, _open_table, behavior)
-            except UnicodeDecodeError:
-                continue
-            lines = parser.line_numbers(rows)
-            origin = Origin("line", lines if content.rows is None else lines[content.rows])
-            content = replace(content, notes=(*parser.notes, *content.notes), origin=origin)
-            return _check_label_encoding(content, path, encoding) if encoding in FALLBACK_ENCODINGS else content
-    encoding_name = declared.removesuffix("-sig").upper()
-    raise DataError(
-        f"{path} appears to be {encoding_name}, but contains bytes that are invalid in that encoding. Save it as UTF-8."
-    )
+        encoding = find_encoding(path)
+        parser = _TableParser(path, encoding, _allow_marks(detect, schema))
+        table = parser.parse_table(schema)
+        rows = len(table)
+        content = extract_with_sidecar(table, labels, schema, _open_table)
+        lines = parser.line_numbers(rows)
+    origin = Origin("line", lines if content.rows is None else lines[content.rows])
+    content = replace(content, notes=(*parser.notes, *content.notes), origin=origin)
+    return content if encoding.startswith("utf") else _check_label_encoding(content, path, encoding)
 
 
 def read_table_chunks(
@@ -106,17 +91,18 @@ def read_table_chunks(
     `schema` must fully determine the columns and their encoding, because no chunk sees all rows.
     """
     with translate_read_errors(path):
-        parser = _TableParser(path, _encoding(path), _allow_marks(partial(_detect_with_schema, schema, header), schema))
+        parser = _TableParser(
+            path, find_encoding(path), _allow_marks(partial(_detect_with_schema, schema, header), schema)
+        )
         for table, lines in parser.iter_chunks(schema):
-            content = extract_content(table, labels, schema, CURRENT)
+            content = extract_content(table, labels, schema)
             schema = replace(schema, table=content.table)  # A decimal mark that one chunk proves holds for the rest.
             lines = lines if content.rows is None else lines[content.rows]
             yield replace(content, notes=(*parser.notes, *content.notes), origin=Origin("line", lines))
 
 
 def _allow_marks(detect: Callable[[str], TableLayout], schema: Schema) -> Callable[[str], TableLayout]:
-    has_marks = schema.table and any(column.notation in (MARKED, COMPACT) for column in schema.table.features)
-    return partial(detect_with_marks, detect) if schema.spreadsheet_notation or has_marks else detect
+    return partial(detect_with_marks, detect) if schema.is_typed else detect
 
 
 def _detect_with_schema(schema: Schema, header: Header | None, text: str) -> TableLayout:
@@ -141,30 +127,15 @@ def _categories(schema: Schema, layout: TableLayout) -> CategoryNames:
     return {index: column.categories for index, column in columns if index is not None and column.categories}
 
 
-def _encoding(path: Path) -> str:
-    """Return the first candidate text encoding that decodes the entire file."""
-    with open_decompressed(path) as file:
-        declared = detect_encoding(file, path)
-    for encoding in _candidate_encodings(declared):
-        with suppress(UnicodeDecodeError), open_decompressed(path) as file:
-            deque(iter_text_blocks(file, encoding, path), 0)
-            return encoding
-    raise DataError(f"{path} mixes several text encodings. Save it as UTF-8.")
-
-
-def make_reader_with_header(header: Header, behavior: Behavior = CURRENT) -> TableReader:
+def make_reader_with_header(header: Header) -> TableReader:
     """Return a text table reader for which `header` specifies whether the table has a header row."""
-    return partial(read_table, detect=partial(detect_layout, header=header), behavior=behavior)
-
-
-def _candidate_encodings(declared: str) -> tuple[str, ...]:
-    return (declared, *(FALLBACK_ENCODINGS if declared == "utf-8" else ()))
+    return partial(read_table, detect=partial(detect_layout, header=header))
 
 
 def _open_table(path: Path) -> Table:
     """Parse a text table, such as a separate label file, without selecting features or labels."""
     with translate_read_errors(path):
-        return _TableParser(path, _encoding(path), detect_layout).parse_table()
+        return _TableParser(path, find_encoding(path), detect_layout).parse_table()
 
 
 def _check_label_encoding(content: Content, path: Path, encoding: str) -> Content:
@@ -231,6 +202,8 @@ class _TableParser:
         self._path, self._encoding = path, encoding
         with open_decompressed(path) as file:
             lines = _read_head(iter_text_blocks(file, encoding, path))
+        if "\0" in "".join(lines)[:4096]:  # pandas would silently cut the cell there.
+            raise DataError(f"{path} is not a text table: it contains null bytes. Save it as CSV.")
         rows = [line for line in lines if line.strip()]
         if len(rows) == 1 and len(rows[0]) > BLOCK:
             raise DataError(f"{path} is a single line of {len(rows[0]):,} characters. Put each row on its own line.")
@@ -433,9 +406,7 @@ _ARFF_DATA = re.compile(r"\s*@data\b", re.IGNORECASE)
 _ARFF_ROW = re.compile(r"\s*[^\s%]")
 
 
-def read_arff(
-    path: Path, labels: str | None = None, schema: Schema | None = None, /, *, behavior: Behavior = CURRENT
-) -> Content:
+def read_arff(path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
     """Read features and labels from a dense ARFF file.
 
     SciPy's reader is not used, because it supports neither quoted class names nor line numbers in errors.
@@ -449,35 +420,29 @@ def read_arff(
                 f"{path} is a sparse ARFF file, which is not supported. Convert it with Weka's SparseToNonSparse "
                 "filter, or save it as CSV."
             )
-    return read_table(path, labels, schema, behavior=behavior)
+    return read_table(path, labels, schema)
 
 
 _SVMLIGHT_LINE = re.compile(r"\s*[-+\d.,eE]+(?:\s+\d+:[-+\d.eE]+)+\s*(?:#.*)?")
 _SNIFFED_LINES = 20
 
 
-def read_unknown_text(
-    path: Path, labels: str | None = None, schema: Schema | None = None, /, *, behavior: Behavior = CURRENT
-) -> Content | None:
+def read_unknown_text(path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content | None:
     """Read a file with an unknown extension as an SVMlight or delimited text table. Return None if it is neither."""
-    if (reader := _sniff_reader(path, behavior)) is None:
+    if (reader := _sniff_reader(path)) is None:
         return None
     is_ucr = labels is None and path.name.upper().endswith(("_TRAIN", "_TEST"))  # UCR rows start with the class.
     return reader(path, "first" if is_ucr else labels, schema)
 
 
-def _sniff_reader(path: Path, behavior: Behavior) -> TableReader | None:
+def _sniff_reader(path: Path) -> TableReader | None:
     try:
         with open_decompressed(path) as file:
-            first = next(iter_text_blocks(file, detect_encoding(file, path), path), "")
+            first = next(iter_text_blocks(file, find_encoding(path), path), "")
     except (DataError, UnicodeDecodeError):
         return None
     lines = list(islice((line for line in split_lines(first) if line.strip()), _SNIFFED_LINES))
     if lines and all(map(_SVMLIGHT_LINE.fullmatch, map(str.rstrip, lines))):
-        return partial(read_svmlight, behavior=behavior)
+        return read_svmlight
     layout = detect_layout("".join(lines))
-    return (
-        partial(read_table, behavior=behavior)
-        if len(lines) > 2 and layout.width > 1 and layout.numeric_first_column
-        else None
-    )
+    return read_table if len(lines) > 2 and layout.width > 1 and layout.numeric_first_column else None

@@ -11,25 +11,22 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 
-from anabranch.data.config import Behavior
 from anabranch.data.formats.arrays.choice import NO_LABELS
 from anabranch.data.formats.arrays.sidecars import find_label_file
 from anabranch.data.formats.arrays.stored import StoredArray
 from anabranch.data.formats.content import Content, Schema
-from anabranch.data.legacy.untyped_columns import extract_untyped, read_label_column
-from anabranch.data.legacy.untyped_table import UntypedTable
 from anabranch.data.tables.roles import check_has_rows, find_id_columns, has_labels, resolve_column
 from anabranch.data.tables.table import Table
 from anabranch.data.tables.typed import Target, extract_typed
+from anabranch.data.tables.untyped_columns import extract_untyped, read_label_column
+from anabranch.data.tables.untyped_table import UntypedTable
 from anabranch.data.tensors import Array
 from anabranch.errors import AnabranchError, DataError, UsageError, flag
 
 Opener = Callable[[Path], Table]
 
 
-def extract_content(
-    table: Table, labels: str | None, schema: Schema, behavior: Behavior, target: Target | None = None
-) -> Content:
+def extract_content(table: Table, labels: str | None, schema: Schema, target: Target | None = None) -> Content:
     """Split a parsed table into features and labels.
 
     `labels` selects the label column by name, by 1-based number, or as "first" or "last". "none" means that the table
@@ -48,7 +45,7 @@ def extract_content(
     """
     check_has_rows(table, schema)
     cells_by_name = dict(_read_cells(table, name) for name in schema.keep)
-    if schema.is_typed(typed_columns=behavior.typed_columns):
+    if schema.is_typed:
         content = extract_typed(table, labels, schema, target)
     else:
         y = target and read_label_column(*target)
@@ -73,17 +70,14 @@ def _read_cells(table: Table, name: str) -> tuple[str, Array]:
     )
 
 
-def extract_with_sidecar(
-    table: Table, labels: str | None, schema: Schema, open_table: Opener, behavior: Behavior
-) -> Content:
+def extract_with_sidecar(table: Table, labels: str | None, schema: Schema, open_table: Opener) -> Content:
     """Split a table into features and labels, taking the labels from a separate file if there is one.
 
     The label file is the one that `labels` names or, if the table has no label column, a neighboring file with a
     standard name and the same number of rows. Without a label file, this is equivalent to `extract_content`.
     """
     open_table, notes = cache(open_table), list[str]()
-    searched = labels is not None or behavior.find_sidecars
-    file = _find_sidecar(table, labels, schema, open_table, notes) if searched else None
+    file = _find_sidecar(table, labels, schema, open_table, notes)
     target = None if file is None else _find_sidecar_column(open_table(file), table)
     if file is not None and labels is None:
         verb, reason = ("Using", "") if target else ("Not using", ", because it has several columns")
@@ -92,7 +86,7 @@ def extract_with_sidecar(
         raise DataError(
             f"Label file {file} has several columns. Keep only the column with the labels for {table.path}."
         )
-    extracted = extract_content(table, NO_LABELS if target else labels, schema, behavior, target)
+    extracted = extract_content(table, NO_LABELS if target else labels, schema, target)
     return replace(extracted, notes=(*extracted.notes, *notes))
 
 

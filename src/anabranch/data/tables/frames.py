@@ -6,7 +6,6 @@ from typing import Any
 
 import numpy as np
 
-from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Schema
 from anabranch.data.labels import weight_tensor
 from anabranch.data.lazy.samples import array_of
@@ -57,22 +56,22 @@ def align_test_columns(test: Any, data: object) -> Any:
     return (x[train_x.columns], test[1]) if same_columns else test
 
 
-def frame_content(frame: Any, labels: str | None, schema: Schema, behavior: Behavior = CURRENT) -> Content:
+def frame_content(frame: Any, labels: str | None, schema: Schema) -> Content:
     """Split the columns of a DataFrame into features, labels and sample weights.
 
     See `extraction.extract_content`.
     """
     from anabranch.data.tables import extraction, table
 
-    typed, frame = schema.is_typed(typed_columns=behavior.typed_columns), _with_date_index(frame, labels, schema)
-    return extraction.extract_content(table.table_from_frame(frame, typed=typed), labels, schema, behavior)
+    typed, frame = schema.is_typed, _with_date_index(frame, labels, schema)
+    return extraction.extract_content(table.table_from_frame(frame, typed=typed), labels, schema)
 
 
 def _with_date_index(frame: Any, labels: str | None, schema: Schema) -> Any:
     """Return `frame` with an index of dates as one more column, if training uses it. `labels` keeps its meaning."""
     pd, index = sys.modules["pandas"], frame.index
     name = str(index.name or "date index")
-    is_wanted = schema.checked if schema.table is None else name in (column.name for column in schema.table.features)
+    is_wanted = schema.is_typed if schema.table is None else name in (column.name for column in schema.table.features)
     has_names = not isinstance(frame.columns, pd.RangeIndex)
     if not (is_wanted and has_names and isinstance(index, pd.DatetimeIndex | pd.PeriodIndex)) or name in frame.columns:
         return frame
@@ -82,14 +81,12 @@ def _with_date_index(frame: Any, labels: str | None, schema: Schema) -> Any:
     return frame
 
 
-def table_content(
-    data: Any, test: Any, labels: str | None, schema: Schema, behavior: Behavior = CURRENT, weights: object = None
-) -> Content:
+def table_content(data: Any, test: Any, labels: str | None, schema: Schema, weights: object = None) -> Content:
     """Convert the training DataFrame and the optional test DataFrame to feature and label arrays.
 
     Each may also be a pair (DataFrame, targets). `weights` are sample weights for the training rows, which are
-    returned in `Content.weights` if the columns have types. They have none if `test` is given, because both frames
-    are then read as one; see `separate_test.add_test_frame`. Any notices for the user are emitted.
+    returned in `Content.weights` if the columns have types. Only a table without them takes a `test` here; see
+    `separate_test.add_test_frame`. Any notices for the user are emitted.
     """
     paired, frames = not is_frame(data), [features_of(part) for part in (data, test) if part is not None]
     if test is not None and (is_frame(test) == paired or not is_frame(frames[1]) or set(frames[0]) != set(frames[1])):
@@ -99,11 +96,11 @@ def table_content(
         )
     if paired and labels is not None:
         raise UsageError(f"labels='{labels}' cannot be combined with a pair (features, targets). Remove one of them.")
-    if test is None and schema.is_typed(typed_columns=behavior.typed_columns):
+    if schema.is_typed:
         row_weights = None if weights is None else weight_tensor(weights, len(frames[0])).numpy()
         content = _typed_content(data, labels, schema, row_weights)
     else:
-        content = _untyped_content(data, test, "none" if paired else labels, schema, behavior)
+        content = _untyped_content(data, test, "none" if paired else labels, schema)
     for message in content.notes:
         notice(message)
     return content
@@ -127,12 +124,10 @@ def _typed_content(data: Any, labels: str | None, schema: Schema, weights: Array
     return replace(content, origin=None if content.rows is None else Origin("index", content.rows))
 
 
-def _untyped_content(data: Any, test: Any, labels: str | None, schema: Schema, behavior: Behavior) -> Content:
-    """Read the training and test rows as one table, as `rules` versions 1, 3 and 4 do."""
+def _untyped_content(data: Any, test: Any, labels: str | None, schema: Schema) -> Content:
+    """Read the training and test rows as one table, without column types."""
     paired, frames = not is_frame(data), [features_of(part) for part in (data, test) if part is not None]
-    content = frame_content(
-        sys.modules["pandas"].concat(frames), labels, schema, replace(behavior, typed_columns=False)
-    )
+    content = frame_content(sys.modules["pandas"].concat(frames), labels, schema)
     n = len(frames[0])
     if paired:
         y, y_test = (None if part is None or part[1] is None else array_of(part[1]) for part in (data, test))

@@ -133,8 +133,6 @@ class TypeInference:
 
     def has_compact_dates(self, index: int) -> bool:
         """Return whether all cells are dates such as 20240131. Few other numbers of eight digits are valid dates."""
-        if not self._schema.checked:
-            return False
         first = str(next(frame for frame in self.table.frames if len(frame))[index].iloc[0]).strip()
         if not (is_missing(first) or parse_compact_date(first)):
             return False
@@ -143,7 +141,7 @@ class TypeInference:
 
     def _as_marked(self, column: ColumnSchema, cells: dict[str, int]) -> ColumnSchema | None:
         """Return the column as numeric if some of its amounts are written as (5), 5- or <5."""
-        marked = [text for text in cells if remove_marks(text) != text] if self._schema.spreadsheet_notation else []
+        marked = [text for text in cells if remove_marks(text) != text]
         # Among a few integers, such cells are grades or age groups.
         if not marked or (len(cells) <= _FEW_VALUES and not any(re.search(r"\d[.,]\d", text) for text in cells)):
             return None

@@ -81,16 +81,16 @@ def adopt_decimal_mark(table: Table, columns: dict[int, ColumnSchema]) -> dict[i
     return adopted
 
 
-def adopt_day_order(table: Table, index: int, column: ColumnSchema, notes: list[str], *, keep: bool) -> ColumnSchema:
+def adopt_day_order(table: Table, index: int, column: ColumnSchema, notes: list[str]) -> ColumnSchema:
     """Return `column` with the order of day and month that a new table has, and add a note if that is a guess.
 
-    The order is that of the training table if its dates showed one, or with `keep`.
+    The order is that of the training table if its dates showed one.
     """
     if column.type != "date" or table.kind(index) != "O":
         return column
     orders, example = find_day_orders(table.strings(index)[0])
     is_known = column.day_first or column.notation == MONTH_FIRST
-    if not (is_known or keep):
+    if not is_known:
         column = replace(column, day_first=min(orders) if orders else guess_day_first(example, table.decimal or ""))
     if example and not orders:
         notes.append(

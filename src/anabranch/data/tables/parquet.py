@@ -9,9 +9,8 @@ from typing import Any
 
 import pandas as pd
 
-from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrow_files import PARQUET_MAGIC, open_arrow_file
-from anabranch.data.formats.content import Content, Schema, default_schema
+from anabranch.data.formats.content import Content, Schema
 from anabranch.data.tables.extraction import extract_content, extract_with_sidecar
 from anabranch.data.tables.table import Table, downcast_frame, table_from_frame
 from anabranch.data.tables.text import translate_read_errors
@@ -21,17 +20,15 @@ from anabranch.errors import DataError
 _CHUNK_CELLS = 1 << 20
 
 
-def read_parquet(
-    path: Path, labels: str | None = None, schema: Schema | None = None, /, *, behavior: Behavior = CURRENT
-) -> Content:
+def read_parquet(path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
     """Read features and labels from a Parquet or Feather file.
 
     See `extraction.extract_with_sidecar` for how the columns are selected.
     """
-    schema = schema or default_schema(typed_columns=behavior.typed_columns)
-    typed = schema.is_typed(typed_columns=behavior.typed_columns)
+    schema = schema or Schema(encoding=None)
+    typed = schema.is_typed
     table, notes = next(_iter_tables(path, {labels, *schema.keep}, typed=typed))
-    content = extract_with_sidecar(table, labels, schema, partial(_open_table, typed=typed), behavior)
+    content = extract_with_sidecar(table, labels, schema, partial(_open_table, typed=typed))
     origin = None if content.rows is None else Origin("index", content.rows)
     return replace(content, notes=(*notes, *content.notes), origin=origin)
 
@@ -42,7 +39,7 @@ def read_parquet_chunks(path: Path, labels: str | None, schema: Schema) -> Itera
         yield read_parquet(path, labels, schema)
         return
     for table, notes in _iter_tables(path, {labels, *schema.keep}, typed=True, chunked=True):
-        content = extract_content(table, labels, schema, CURRENT)
+        content = extract_content(table, labels, schema)
         yield replace(content, notes=(*notes, *content.notes))
 
 

@@ -36,7 +36,7 @@ def add_test_file(train: Content, train_path: Path, path: Path, config: DataConf
 
         test = read_table(path, labels, schema)
     else:
-        test = read_content(path, labels, schema, header=header, behavior=config.behavior)
+        test = read_content(path, labels, schema, header=header)
     if test.x_test is not None:
         notes.append(f"{path} has a training and a test set. Only its test set is used.")
         test = replace(test, x=test.x_test, y=test.y_test, origin=test.origin_test)
@@ -76,8 +76,7 @@ def _like_training(train: Content, config: DataConfig) -> tuple[Schema, str | No
         ignored=() if train.columns else config.schema.ignored,
         weights=config.schema.weights,
         table=train.table,
-        spreadsheet_notation=config.schema.spreadsheet_notation,
-        adopted_day_order=config.behavior.adopted_day_order,
+        is_verbatim=config.schema.is_verbatim,
     )
     # The label column may have another position in the test set.
     return schema, train.label_column if train.label_column and config.labels else config.labels

@@ -6,8 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from anabranch.data.config import CURRENT, Behavior
-from anabranch.data.formats.content import Content, Schema, default_schema
+from anabranch.data.formats.content import Content, Schema
 from anabranch.data.tables.schema import ColumnSchema, TableSchema
 from anabranch.data.tables.text import open_decompressed, translate_read_errors
 from anabranch.data.tensors import Array
@@ -18,14 +17,12 @@ _NUMBER = rb"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?"
 _LINE = re.compile(rb"\s*(?:" + _NUMBER + rb"(?:\s+(?:qid:\d+|\d+:" + _NUMBER + rb"))*\s*)?(?:#.*)?", re.DOTALL)
 
 
-def read_svmlight(
-    path: Path, labels: str | None = None, schema: Schema | None = None, /, *, behavior: Behavior = CURRENT
-) -> Content:
+def read_svmlight(path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
     """Read an SVMlight file as dense features, with zeros for omitted entries, and one label per line.
 
     The file does not state its width or its first index, so both are those of the training file if `schema` has them.
     """
-    schema = schema or default_schema(typed_columns=behavior.typed_columns)
+    schema = schema or Schema(encoding=None)
     if labels not in (None, "first", "none"):
         raise UsageError(
             f"Cannot select a label column in the SVMlight file {path}, because the label is always first in each "
@@ -56,7 +53,7 @@ def read_svmlight(
                 f"Ignoring the features of {path} outside {first} to {first + width - 1}: not used in training."
             )
         table = schema.table
-        if table is None and schema.is_typed(typed_columns=behavior.typed_columns):
+        if table is None and schema.is_typed:
             table = TableSchema(tuple(ColumnSchema(_name(first + index), index, "numeric") for index in range(width)))
         return Content(
             sparse.toarray(), None if labels == "none" else _downcast(y, np.int64), notes=tuple(notes), table=table

@@ -12,18 +12,20 @@ import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
+from itertools import islice
 from pathlib import Path
 from typing import IO, cast
 
 import numpy as np
 
-from anabranch.data.formats.encodings import detect_wide_encoding
 from anabranch.data.tables.numerals import is_number, parse_any_number
 from anabranch.errors import DataError, UsageError
+from anabranch.utils.decoding import detect_encoding
 
 BLOCK = 1 << 20
+_SAMPLE_BLOCK = 1 << 14
 MAX_LINE_LENGTH = 32 * BLOCK  # Maximum number of characters per line, enough for several million cells.
-FALLBACK_ENCODINGS = ("cp1252", "latin-1")  # Tried in order if a file is not UTF-8. Latin-1 can decode any byte.
 
 _CORRUPTION_ERRORS = (EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile, NotImplementedError)
 
@@ -36,6 +38,10 @@ def translate_read_errors(path: Path) -> Iterator[None]:
     except MemoryError as error:
         raise UsageError(
             f"Not enough memory to read {path}. Use a machine with more memory or a subset of the file."
+        ) from error
+    except UnicodeDecodeError as error:
+        raise DataError(
+            f"{path} appears to be {error.encoding.upper()}, but contains bytes that are invalid. Save it as UTF-8."
         ) from error
     except _CORRUPTION_ERRORS as error:
         raise DataError(
@@ -85,17 +91,16 @@ def _only_member(archive: zipfile.ZipFile, path: Path) -> zipfile.ZipInfo:
     return files[0]
 
 
-def detect_encoding(file: IO[bytes], path: Path) -> str:
-    """Detect the text encoding from the first bytes of `file`, defaulting to UTF-8, and rewind the file."""
-    start = file.read(4096)
-    file.seek(0)
-    if start.startswith(codecs.BOM_UTF8):
-        return "utf-8-sig"
-    if wide := detect_wide_encoding(start):
-        return wide
-    if b"\0" not in start:
-        return "utf-8"
-    raise DataError(f"{path} is not a text table: it contains null bytes. Save it as CSV.")
+def find_encoding(path: Path) -> str:
+    """Return the codec of the table at `path`."""
+    with open_decompressed(path) as file:
+        # The table need not fit into memory, and a late accent counts. So only the telling blocks are kept.
+        first = file.read(_SAMPLE_BLOCK)
+        telling = (block for block in iter(partial(file.read, _SAMPLE_BLOCK), b"") if not block.isascii())
+        sample = b"".join([first, *islice(telling, BLOCK // _SAMPLE_BLOCK)])
+    if not (encoding := detect_encoding(sample, BLOCK)):
+        raise DataError(f"{path} is not a text table: it contains binary data. Save it as CSV.")
+    return encoding
 
 
 def iter_text_blocks(file: IO[bytes], encoding: str, path: Path) -> Iterator[str]:

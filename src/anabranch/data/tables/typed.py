@@ -50,7 +50,8 @@ def extract_typed(
         raise DataError(
             f"Found {count:,} labels for the {len(table):,} rows of {table.path}. Provide one for each row."
         )
-    if schema.spreadsheet_notation and target is None and weights is None and not schema.width and has_totals(table):
+    may_have_totals = target is None and weights is None and not (schema.width or schema.is_verbatim)
+    if may_have_totals and has_totals(table):
         note = f"Skipping {table.locate_row(len(table) - 1)} of {table.path}, which holds the totals of the other rows."
         rows = np.arange(len(table) - 1)
         table = table.with_text(_find_padded(table)).take(rows)
@@ -58,7 +59,7 @@ def extract_typed(
         return replace(content, notes=(note, *content.notes), rows=rows if content.rows is None else content.rows)
     if schema.table is None:
         return _read_training_table(table, labels, schema, target, weights)
-    return _read_new_table(table, labels, schema, schema.table, target)
+    return _read_new_table(table, labels, schema, schema.table, target, weights)
 
 
 def _read_training_table(
@@ -92,12 +93,7 @@ def _read_training_table(
         )
         column = replace(column, position=-1 if label_index is None else label_index)
     y, rows = _read_labeled_rows(table, target, column, notes, keep=schema.keep_unlabeled)
-    unlabeled = 0
-    if rows is not None and y is not None and schema.keep_unlabeled:
-        others = np.setdiff1d(np.arange(len(table)) if weights is None else np.flatnonzero(weights), rows)
-        unlabeled = len(others)
-        rows = np.concatenate([rows, others])
-        y = np.concatenate([y, y[:1].repeat(unlabeled, axis=0)])
+    y, rows, unlabeled = _add_unlabeled(table, y, rows, weights, schema)
     if rows is not None:
         table, weights = table.take(rows), None if weights is None else weights[rows]
     counted = None if weights is None or weights.all() or not weights.any() else np.flatnonzero(weights)
@@ -111,8 +107,18 @@ def _read_training_table(
     known = TableSchema(tuple(columns), column)
     features = {column.position: column for column in known.features}
     roles.check_has_features(table, list(features))
-    content = _build_content(table, features, known, label_index, notes, unify_spaces=schema.checked)
+    content = _build_content(table, features, known, label_index, notes, unify_spaces=True)
     return replace(content, y=y, rows=rows, weights=weights, unlabeled=unlabeled)
+
+
+def _add_unlabeled(
+    table: Table, y: Array | None, rows: Array | None, weights: Array | None, schema: Schema
+) -> tuple[Array | None, Array | None, int]:
+    """Append the rows without a label to the labeled `rows` and `y`, if they are kept. Also return their number."""
+    if rows is None or y is None or not schema.keep_unlabeled:
+        return y, rows, 0
+    others = np.setdiff1d(np.arange(len(table)) if weights is None else np.flatnonzero(weights), rows)
+    return np.concatenate([y, y[:1].repeat(len(others), axis=0)]), np.concatenate([rows, others]), len(others)
 
 
 def _take(table: Table, rows: Array | None) -> Table:
@@ -287,9 +293,9 @@ def _infer_columns(
         index: ("ignored", reason) for index, reason in unused.items()
     }
     open_ = [index for index in indices if index in table.columns and index not in unused and index not in overrides]
-    inference, is_regression = TypeInference(table, notes, schema), schema.checked and _holds_amounts(y, schema.problem)
+    inference, is_regression = TypeInference(table, notes, schema), _holds_amounts(y, schema.problem)
     undated = [index for index in open_ if table.kind(index) not in "mM" and not inference.has_compact_dates(index)]
-    if schema.checked and y is not None and y.ndim == 1:
+    if y is not None and y.ndim == 1:
         identifiers, counters = check_identifiers(labeled, undated, y, is_regression=is_regression)
     else:
         identifiers, counters = find_identifiers(table, undated), []
@@ -337,7 +343,12 @@ def _holds_amounts(y: Array | None, problem: str | None) -> bool:
 
 
 def _read_new_table(
-    table: Table, labels: str | None, schema: Schema, known: TableSchema, target: Target | Array | None
+    table: Table,
+    labels: str | None,
+    schema: Schema,
+    known: TableSchema,
+    target: Target | Array | None,
+    weights: Array | None,
 ) -> Content:
     predicting = schema.width is not None
     weights_index = None if predicting or not schema.weights else _find_weights_column(table, known)
@@ -351,9 +362,7 @@ def _read_new_table(
         columns[label_index] = known.target
     columns = matching.adopt_decimal_mark(table, columns)
     for index in indices:
-        columns[index] = matching.adopt_day_order(
-            table, index, columns[index], notes, keep=not schema.adopted_day_order
-        )
+        columns[index] = matching.adopt_day_order(table, index, columns[index], notes)
     features = {index: columns[index] for index in indices}
     adopted = {column.position: column for column in features.values()}
     known = replace(known, columns=tuple(adopted.get(column.position, column) for column in known.columns))
@@ -374,10 +383,18 @@ def _read_new_table(
             column = column if column and column.type == "categorical" else inferred
         if column and known.target is None and schema.width is None:  # A pretrained stack gets its first labels.
             known = replace(known, target=replace(column, position=_place_target(table, known, indices, label_index)))
-        y, rows = _read_labeled_rows(table, target, column, notes)
+        y, rows = _read_labeled_rows(table, target, column, notes, keep=schema.keep_unlabeled)
+    if weights_index is not None and schema.keep_unlabeled:
+        weights = _read_weights(table, weights_index)
+    y, rows, unlabeled = _add_unlabeled(table, y, rows, weights, schema)
     table = _take(table, rows)
-    weights = None if weights_index is None else _read_weights(table, weights_index)
-    return replace(_build_content(table, features, known, label_index, notes), y=y, rows=rows, weights=weights)
+    if weights_index is not None:
+        weights = _read_weights(table, weights_index)
+    elif weights is not None and rows is not None:
+        weights = weights[rows]
+    unify_spaces = schema.is_training and not schema.is_verbatim
+    content = _build_content(table, features, known, label_index, notes, unify_spaces=unify_spaces)
+    return replace(content, y=y, rows=rows, weights=weights, unlabeled=unlabeled)
 
 
 def _place_target(table: Table, known: TableSchema, indices: Sequence[int], label_index: int | None) -> int:

@@ -27,8 +27,7 @@ from typeguard import TypeCheckError, check_type
 
 from anabranch.api.inputs import FitInputs
 from anabranch.api.options import build_fit_config
-from anabranch.data import CURRENT_RULES, Source
-from anabranch.data.legacy.rules import UNTYPED_RULES
+from anabranch.data import Source
 from anabranch.data.program.loader import batch_size_of
 from anabranch.data.tables.frames import features_of, is_frame
 from anabranch.errors import (
@@ -44,7 +43,7 @@ from anabranch.experiments.comparison.objects import ModelSource, RunObjects, na
 from anabranch.experiments.comparison.options import STRATEGIES, WORKERS, CompareArguments, default_config
 from anabranch.experiments.comparison.result import Comparison, make_comparison
 from anabranch.experiments.comparison.runner import run_comparison, time_comparison
-from anabranch.experiments.comparison.setup import TERMS, Setup, make_setup, read_terms
+from anabranch.experiments.comparison.setup import TERMS, Setup, make_setup
 from anabranch.experiments.comparison.terms import PER_RUN_OPTIONS
 from anabranch.experiments.comparison.winner import find_fit_arguments
 from anabranch.experiments.output import write_html_report
@@ -55,11 +54,10 @@ from anabranch.strategies.registry.parser import Strategies, list_strategies, sp
 from anabranch.training.build import call_without_weights
 from anabranch.training.config.arguments import parse
 from anabranch.training.config.schema import GROUP_OF, Config
-from anabranch.utils.fields import to_stored_options
 from anabranch.utils.files import check_local_path, make_folder, replacing
 from anabranch.utils.formatting import quote_csv_field, split_names
 from anabranch.utils.notices import Notice
-from anabranch.utils.option_names import to_standard_name, to_stored_name
+from anabranch.utils.option_names import resolve_alias
 from anabranch.utils.output import print_plain
 from anabranch.utils.platforms import delete_file
 from anabranch.utils.status import logger, printing_status
@@ -95,10 +93,10 @@ def staged_data_options(data: Any, folder: Path, marker: Path) -> Iterator[dict[
                     folder.rmdir()
 
 
-def _with_declared_categories(settings: dict[str, Any], data: Any, folder: Path) -> dict[str, Any]:
+def _with_declared_categories(settings: dict[str, Any], data: Any) -> dict[str, Any]:
     """Add a DataFrame's `category` columns of numbers to the option `categorical`, because a CSV file has no dtypes."""
-    frame, stored = features_of(data), read_terms(folder)
-    if not is_frame(frame) or (stored or settings).get("rules", CURRENT_RULES) in (1, 3, UNTYPED_RULES):
+    frame = features_of(data)
+    if not is_frame(frame):
         return settings
     assigned = {option: split_names(settings.get(option, "")) for option in ("numeric", "ignore", "target", "labels")}
     names = [
@@ -247,7 +245,9 @@ def compare(
         )
     entries = [split_keywords(entry)[0] for _, entry in list_strategies(strategies)]
     to_python = partial(_in_python, strategies=",".join(entry for entry in entries if isinstance(entry, str)))
-    arguments = _take_objects(options := to_stored_options(options) | {"test": test, "loss": loss})
+    arguments = _take_objects(
+        options := {name: resolve_alias(name, x) for name, x in options.items()} | {"test": test, "loss": loss}
+    )
     settings = _convert_options({"workers": workers, "out": out, **options})
     has_objects = (
         bool(arguments)
@@ -275,7 +275,7 @@ def compare(
                 command = _make_object_arguments(objects.inputs, entries, settings)
             else:
                 store = folder or Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
-                settings = _with_declared_categories(settings, data, store)
+                settings = _with_declared_categories(settings, data)
                 command = _make_arguments(
                     stack.enter_context(staged_data_options(data, store, store / TERMS)) | settings
                 )
@@ -369,7 +369,7 @@ def _default_folder() -> Path:
 def _convert_options(options: Mapping[str, Any]) -> dict[str, Any]:
     """Drop the options that are None, and convert the others to the types of the command line."""
     for name in options.keys() - _TYPES.keys():
-        raise unknown_name("option", name, map(to_standard_name, _TYPES))
+        raise unknown_name("option", name, _TYPES)
     return {name: _convert_value(name, value) for name, value in options.items() if value is not None}
 
 
@@ -399,7 +399,7 @@ def _describe_type(hint: Any) -> str:
 
 def _make_arguments(settings: Mapping[str, Any]) -> CompareArguments:
     # These options determine the defaults of the others, so they are parsed first.
-    first = ("preset", "config", "model", "target", "rules")
+    first = ("preset", "config", "model", "target")
     sources = [f"--{name}={settings[name]}" for name in first if name in settings]
     start = parse(sources, "anabranch compare", "", CompareArguments, default_config())
     changed = start.with_options(**{name: value for name, value in settings.items() if name not in _COMPARE_OPTIONS})
@@ -418,6 +418,6 @@ def _in_python(message: str, strategies: str) -> str:
 
 def _flag_to_keyword(match: re.Match[str]) -> str:
     name, value = (match["name"] or "").replace("-", "_"), match["value"]
-    if to_stored_name(name) not in _TYPES:
+    if name not in _TYPES:
         return match[0]
     return name if value is None else f"{name}={value if value[0].isdigit() else repr(value)}"

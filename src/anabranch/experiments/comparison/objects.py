@@ -47,7 +47,6 @@ from anabranch.types import Step
 from anabranch.utils.cores import count_usable_cores, using_threads
 from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import hiding_status
-from anabranch.utils.torch_compat import get_fingerprint
 
 ModelSource = str | nn.Module | Callable[[], nn.Module]
 """The name of a model, a module, or a function that builds a module."""
@@ -162,7 +161,7 @@ class RunObjects:
                 strategy = dataclasses.replace(strategy, rule=rule) if candidate.tuned else strategy  # type: ignore[type-var]
                 config = config.with_options(batch_size=resolved.training.batch_size)
                 if candidate.capabilities.parts is not None:  # The heuristics would add clipping, which it rejects.
-                    config = config.with_options(steps="plain")
+                    config = config.with_options(defaults="plain")
                 only = None if inputs.optimizer is None else _PLACEMENT
                 config = _with_strategy(config, strategy, inspect_strategy(strategy), only=only)
             yield _resolve(config, inputs, strategy, dataset, parts, trains=trains)
@@ -204,7 +203,7 @@ def _summarize_data(data: Any) -> object:
         return data
     if hasattr(data, "to_numpy"):
         return data.to_numpy()
-    return get_fingerprint(data), type(data).__name__
+    return data.fingerprint, type(data).__name__
 
 
 def _hold_out_validation(dataset: Dataset, config: Config) -> Dataset:

@@ -79,13 +79,13 @@ def default_config() -> Config:
     """
     config = Config()
     return config.with_options(
-        validation_fraction=0.1, model="mlp", workers=WORKERS, world="simulated", threads=1, epochs=DefaultInt(10)
+        validation_fraction=0.1, model="mlp", workers=WORKERS, backend="simulated", threads=1, epochs=DefaultInt(10)
     )
 
 
 def check_options(options: CompareArguments) -> None:
     """Reject out-of-range values, and the options of `anabranch train` that a comparison does not support."""
-    world, target = options.parallel.world, options.target_error
+    backend, target = options.parallel.backend, options.target_error
     if count_mpi_ranks():
         raise UsageError("anabranch compare launches MPI itself. Run it without mpirun or srun.")
     if options.resume is not None:
@@ -113,9 +113,9 @@ def check_options(options: CompareArguments) -> None:
             "--max-steps needs --batch-size in a comparison, because the default batch size depends on the strategy "
             "and all strategies must train on the same number of examples. Set --batch-size."
         )
-    if world not in ("simulated", "mpi"):
+    if backend not in ("simulated", "mpi"):
         raise UsageError(
-            f"anabranch compare does not support --backend {world}. Use --backend simulated or --backend mpi."
+            f"anabranch compare does not support --backend {backend}. Use --backend simulated or --backend mpi."
         )
     defaults = default_config()
     if options.parallel.strategy != defaults.parallel.strategy:
@@ -128,7 +128,7 @@ def check_options(options: CompareArguments) -> None:
         )
     if options.training.stop != "epochs":
         raise UsageError("anabranch compare trains all strategies for a fixed number of epochs. Remove --stop.")
-    if options.parallel.split == "auto":
+    if options.parallel.model_parallel == "auto":
         raise UsageError(
             "anabranch compare does not support --model-parallel auto, because automatic planning works only with the "
             "allreduce strategy. Set --model-parallel to the number of ranks per worker."
@@ -138,7 +138,7 @@ def check_options(options: CompareArguments) -> None:
             raise UsageError(f"--{name} must be at least 1, got {count}.")
     if options.parallel.workers < 2:
         raise UsageError(f"A comparison needs at least 2 workers, got {options.parallel.workers}. Increase --workers.")
-    if world == "mpi":
+    if backend == "mpi":
         if (options.cluster, options.tasks_per_node) != (CompareArguments.cluster, CompareArguments.tasks_per_node):
             raise UsageError(
                 "--cluster and --tasks-per-node apply only to simulation. Remove them, or remove --backend mpi."
@@ -150,8 +150,8 @@ def check_options(options: CompareArguments) -> None:
 
 def check_object_options(options: CompareArguments, inputs: FitInputs) -> None:
     """Reject the options that do not work with the Python objects `inputs`, whose runs execute in this process."""
-    if options.parallel.world == "mpi" or (options.jobs or 1) > 1:
-        option = "--backend mpi" if options.parallel.world == "mpi" else f"--jobs {options.jobs}"
+    if options.parallel.backend == "mpi" or (options.jobs or 1) > 1:
+        option = "--backend mpi" if options.parallel.backend == "mpi" else f"--jobs {options.jobs}"
         raise UsageError(
             f"{option} cannot be combined with Python objects such as a module, a loss or a strategy object, because "
             "they cannot be passed to other processes. Remove it, or pass only names, such as 'module:function'."
@@ -174,7 +174,7 @@ def check_object_options(options: CompareArguments, inputs: FitInputs) -> None:
 def check_timing_options(options: CompareArguments) -> None:
     """Reject options that cannot be combined with `--timing-only`."""
     for is_set, option, reason in (
-        (options.parallel.world == "mpi", "--backend mpi", "always simulates"),
+        (options.parallel.backend == "mpi", "--backend mpi", "always simulates"),
         (options.target_error is not None, "--target-error", "measures no errors"),
         (options.target_loss is not None, "--target-loss", "measures no losses"),
         (options.equal == "time", "--equal time", "uses the same epochs for all strategies"),
@@ -193,7 +193,7 @@ def with_likelihood_ranking(options: CompareArguments) -> CompareArguments:
         (options.target_error is not None, "--target-error"),
         (options.target_loss is not None, "--target-loss"),
         (options.training.pretraining != "contrastive", "--pretraining"),
-        (options.parallel.split != 1, "--model-parallel"),
+        (options.parallel.model_parallel != 1, "--model-parallel"),
     ):
         if is_set:
             raise UsageError(

@@ -46,14 +46,6 @@ class Interval:
             low, high = high, low
         return Interval(factor * self.mean, low, high, self.p_value)
 
-    @property
-    def excludes_zero(self) -> bool:
-        """Whether the confidence interval excludes 0, so that the mean is significant.
-
-        It is False if the interval has no bounds.
-        """
-        return self.low is not None and self.high is not None and (self.low > 0 or self.high < 0)
-
 
 def confidence_interval(values: Sequence[float], min_std: float = 0.0) -> Interval:
     """Return the mean of `values` with its confidence interval.
@@ -228,13 +220,13 @@ def _find_reached_level(result: Result, start: float) -> float:
     return best if start - final < (start - best) / 2 else final
 
 
-def default_target(baseline: Result, *, legacy: bool = False) -> float:
-    """Choose a target from the baseline alone, for log-likelihoods and for comparisons that earlier releases began.
+def default_target(baseline: Result, *, by_mean: bool = False) -> float:
+    """Choose a target from the baseline alone, for log-likelihoods and for a basic comparison.
 
-    It is slightly above the worst final error of the single-process baseline. With `legacy`, the mean final error is
-    used instead, as it was with `--defaults plain` and in the oldest releases.
+    It is slightly above the worst final error of the single-process baseline. With `by_mean`, the mean final error is
+    used instead, which goes with `--defaults plain`.
     """
-    error = confidence_interval(baseline.errors).mean if legacy else max(baseline.errors)
+    error = confidence_interval(baseline.errors).mean if by_mean else max(baseline.errors)
     if baseline.measure is LOSS:
         # Fine-tuning may lower a loss by only a few percent, so that the untrained model would meet the usual target.
         first = max(run.errors[0] if run.errors else run.final for run in baseline.runs)
@@ -317,11 +309,6 @@ def count_seeds_needed(lead: Interval, seeds: int, tests: int) -> int | None:
 def find_significant_wins(leads: Mapping[tuple[str, str], Interval]) -> set[tuple[str, str]]:
     """Return the (winner, loser) pairs of strategies that differ significantly, corrected for multiple comparisons."""
     return {pair for pair in find_significant(leads) if leads[pair].mean > 0}
-
-
-def differ_significantly(first: Result, second: Result, target: float) -> bool:
-    """Return whether the results of two strategies differ significantly, without a multiple-comparison correction."""
-    return compute_lead(first, second, target).excludes_zero
 
 
 def compute_lead(first: Result, second: Result, target: float) -> Interval:

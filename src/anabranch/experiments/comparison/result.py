@@ -14,12 +14,8 @@ from anabranch.experiments.comparison.terms import BASELINE_NAME
 from anabranch.experiments.comparison.verdict import format_conclusion
 from anabranch.experiments.comparison.writing import describe_caveats
 from anabranch.simulation.sweep import FINISHED, Row, compute_speed_up, describe_speed_up
-from anabranch.strategies.registry.parser import list_strategy_options
-from anabranch.training.config.schema import Config
 from anabranch.training.measure import ERROR, LIKELIHOOD, LOSS
 from anabranch.utils.formatting import format_duration, format_three_digits
-from anabranch.utils.option_names import to_stored_name
-from anabranch.utils.overridable import OverridableKeyword, register_with_yaml
 
 
 @dataclass(frozen=True)
@@ -36,7 +32,8 @@ class Standing:
         learning_rate: Best learning rate found by tuning.
         log_likelihood: Final log-likelihood per test example in nats, if log-likelihoods are compared. It is -∞ if a
             run diverged.
-        quotable: Stored name of `reliable`.
+        quotable: Whether this strategy's log-likelihood estimates are all reliable. None if the comparison ranks by
+            error rate or loss.
         test_loss: Final test loss, if losses are compared.
         metrics: Final values of the `metrics` that were passed to `compare`.
         steps_to_target: Steps per worker to reach the target error, or None unless every seed reached it.
@@ -94,38 +91,16 @@ class Comparison:
         They hold every training setting of the compared run, including the tuned learning rate, and a schedule spans
         the new run. Add the model, the data with the options that say how to read it, the loss, the length, and what
         to measure and write: `fit(model, data, epochs=10, **result.fit_arguments())`. The cluster, the backend and the
-        device are left out too. You may repeat a setting such as `dtype` or `scale` in that call, and yours then wins.
+        device are left out too. To change a setting, write `**result.fit_arguments() | {"dtype": "float64"}`.
         """
         name = self.ranking[0].strategy if strategy is None else strategy
         if name not in self.arguments:
             raise unknown_name("strategy", name, self.arguments)
-        register_with_yaml()
-        return {
-            OverridableKeyword(key) if _may_be_repeated(key, value) else key: value
-            for key, value in self.arguments[name].items()
-        }
+        return dict(self.arguments[name])
 
     def __repr__(self) -> str:
         location = [f"Results are in {self.folder}"] if self.folder else []
         return "\n".join([self.table, *self.notes, *filter(None, [self.optimizers]), *location, self.answer])
-
-
-def _may_be_repeated(name: str, value: object) -> bool:
-    """Return whether release 0.2 left this argument out of `fit_arguments`, so that its programs pass it themselves."""
-    if name in ("strategy", "workers", "batch_size", "learning_rate", "momentum", "scheduler"):
-        return False
-    if name in (
-        "optimizer",
-        "accumulate",
-        "clip_norm",
-        "schedule",
-        "warm_up",
-        "warm_up_steps",
-        "decay",
-        "weight_decay",
-    ):
-        return bool(value == Config()[name])
-    return to_stored_name(name) not in list_strategy_options()
 
 
 def make_comparison(study: Study, folder: Path) -> Comparison:

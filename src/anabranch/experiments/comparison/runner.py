@@ -18,7 +18,7 @@ from anabranch.experiments.comparison.setup import TERMS, Setup, read_terms
 from anabranch.experiments.comparison.study import Study, get_first_rate, run_study
 from anabranch.experiments.comparison.tables import format_for_terminal, make_progress_table
 from anabranch.experiments.comparison.terms import (
-    ADDED_TERMS,
+    OPTIONAL_TERMS,
     ComparisonRun,
     ComparisonSettings,
     make_final_run,
@@ -32,7 +32,6 @@ from anabranch.simulation.cluster.toml import cluster_from_tables, matches_saved
 from anabranch.simulation.runner import run_timing_only
 from anabranch.simulation.stage import describe_unmodeled_costs, make_simulation_context
 from anabranch.simulation.sweep import Row, describe_unused_network
-from anabranch.training.config.schema import Config, RunOptions
 from anabranch.training.config.tables import apply_tables
 from anabranch.training.inputs.data import check_data_unchanged, load_data
 from anabranch.training.resume import find_changed_settings
@@ -46,12 +45,10 @@ from anabranch.utils.status import hiding_status, logger
 
 _SETTING_LABELS = {
     "contenders": "strategies or workers",
-    "world": "backend",
     "place": "cluster placement",
     "rate": "learning rate",
     "validation": "validation fraction",
     "finetuning": "fine-tuning epochs",
-    "steps": "defaults",
     "max_steps": "steps",
     "by_loss": "ranking by loss or error",
     "first_rates": "learning rate",
@@ -66,7 +63,11 @@ def run_comparison(setup: Setup, folder: Path, console: Console) -> Study:
     terms, extra_arguments = _reconcile_terms(setup.terms, folder)
     _log_plan(terms)
     network = _log_network(setup)
-    if terms.world == "simulated" and not setup.objects and (options.sites or setup.cluster != options.make_cluster()):
+    if (
+        terms.backend == "simulated"
+        and not setup.objects
+        and (options.sites or setup.cluster != options.make_cluster())
+    ):
         write_text(folder / "cluster.toml", to_toml(setup.cluster))  # No option of a run can change the sites.
         extra_arguments += ["--cluster", str((folder / "cluster.toml").resolve())]
     jobs, planned, flag = options.jobs or count_usable_cores(), _estimate_costs(terms), StopFlag()
@@ -143,8 +144,7 @@ def _reconcile_terms(terms: ComparisonSettings, folder: Path) -> tuple[Compariso
         comparison began, and the new location of the data if it has moved.
     """
     make_folder(folder)
-    extra_arguments = ["--rules", str(terms.rules)] if terms.rules != RunOptions.rules else []
-    extra_arguments += ["--steps", terms.steps] if terms.steps != Config().training.steps else []
+    extra_arguments = list(terms.stored_arguments)
     stored = read_terms(folder)
     if stored and (moved := _find_moved_data(stored["options"], terms.options, folder)):
         extra_arguments += ["--data", moved]
@@ -159,7 +159,7 @@ def _reconcile_terms(terms: ComparisonSettings, folder: Path) -> tuple[Compariso
         return bool(old == new)
 
     # The number of seeds may change, because no run depends on it.
-    compared = {name: content.get(name) for name in (*content, *ADDED_TERMS) if name not in ("seeds", "format")}
+    compared = {name: content.get(name) for name in (*content, *OPTIONAL_TERMS) if name not in ("seeds", "format")}
     if stored and (changed := find_changed_settings(stored, compared, {"cluster": is_same_cluster})):
         if "objects" in changed:
             before, now = stored.get("objects", {}), terms.objects
@@ -201,7 +201,7 @@ def _log_plan(terms: ComparisonSettings) -> None:
 
 def _log_network(setup: Setup) -> str:
     """Log how to use the network if the default placement does not, and return a description of its use."""
-    if setup.terms.world != "simulated":
+    if setup.terms.backend != "simulated":
         return ""
     options, cluster = setup.options, setup.cluster
     together = cluster.nodes.count > 1 and Placement(cluster.nodes, options.parallel.workers).nodes_used == 1

@@ -8,7 +8,6 @@ from typing import Any
 
 from anabranch.api.inputs import FitInputs
 from anabranch.data import Dataset
-from anabranch.data.legacy.rules import TYPED_RULES, UNTYPED_RULES
 from anabranch.errors import UsageError
 from anabranch.experiments.comparison.network import spread_over_link, with_worker_per_site
 from anabranch.experiments.comparison.objects import RunObjects
@@ -23,7 +22,6 @@ from anabranch.experiments.comparison.options import (
     with_likelihood_ranking,
 )
 from anabranch.experiments.comparison.terms import (
-    FORMAT,
     VALIDATION_SEED,
     Candidate,
     ComparisonRun,
@@ -33,6 +31,7 @@ from anabranch.experiments.comparison.terms import (
     parse_candidates,
     to_shared_arguments,
 )
+from anabranch.migrations.experiments import TERMS_FORMAT, upgrade_terms
 from anabranch.optim.settings import ADAMS
 from anabranch.simulation.cluster import Cluster
 from anabranch.simulation.cluster.toml import with_saved_prices
@@ -44,7 +43,7 @@ from anabranch.training.config.arguments import as_config
 from anabranch.training.config.checks import check_adds_batches, check_before_launch
 from anabranch.training.config.defaults import SMALL_MODULE
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
-from anabranch.training.config.schema import Config
+from anabranch.training.config.schema import STORED_FACTS, Config
 from anabranch.training.config.tables import apply_tables
 from anabranch.training.device import resolve_cpu_precision
 from anabranch.training.evaluator import Evaluator
@@ -52,7 +51,7 @@ from anabranch.training.inputs.data import load_data
 from anabranch.training.inputs.vocabulary import fit_vocabulary
 from anabranch.training.plans import Phase
 from anabranch.training.resolve import resolve
-from anabranch.training.resume import find_newer_defaults, inherit_settings
+from anabranch.training.resume import inherit_settings
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, read_json, unreadable_error
 from anabranch.utils.fields import DefaultFloat
@@ -92,16 +91,16 @@ class Setup:
     @property
     def cluster(self) -> Cluster:
         """The simulated cluster of the runs."""
-        return _make_cluster(self.options, self.terms.format, self.terms.cluster)
+        return _make_cluster(self.options, self.terms.cluster, is_basic=self.terms.is_basic)
 
     def make_config(self, cell: ComparisonRun) -> Config:
         """Return the options of the run `cell`, before any defaults are resolved."""
         if cell.common not in self.parsed:
-            command_line = (*cell.common, "--rules", str(self.terms.rules), "--steps", self.terms.steps)
+            command_line = (*cell.common, *self.terms.stored_arguments)
             self.parsed[cell.common] = parse_run_config(cell.candidate, command_line)
         config = self.parsed[cell.common].with_options(**cell.settings, test_each_epoch=True)
         check_adds_batches(config, "compare")
-        return config.with_options(world="simulated") if self.terms.world == "simulated" else config
+        return config.with_options(backend="simulated") if self.terms.backend == "simulated" else config
 
     def open_run(self, cell: ComparisonRun, *, trains: bool = False) -> AbstractContextManager[ResolvedRun]:
         """Return a context that yields the resolved run `cell`. Only a run that `trains` needs all model replicas."""
@@ -109,7 +108,7 @@ class Setup:
         if isinstance(self.source, Dataset):
             check_before_launch(config)
             return nullcontext(resolve(config, self._load(config, self.source), 1))
-        if terms.is_legacy:
+        if terms.is_basic:
             return self.source.open_run(candidate, config, trains=trains)
         if name := terms.find_spanning_field(candidate):  # The schedule must follow if the run is made longer.
             candidate = candidate.with_rule(**{name: config["max_steps" if name == "steps" else name]})
@@ -170,12 +169,12 @@ def make_setup(
                 first_rates[candidate.name] = rate
             factors = _compute_length_factor(run.training), _compute_length_factor(run.finetuning)
             # The length of a scheduler is fixed, so the notes report the unequal numbers of examples instead.
-            if max(factors) > 1 and not (terms.is_legacy or run.user_objects.scheduler):
+            if max(factors) > 1 and not (terms.is_basic or run.user_objects.scheduler):
                 lengths[candidate.name] = factors
             if folder and candidate is terms.candidates[0]:
                 setup = _with_subject(setup, run)
-    if folder and (stored := read_terms(folder)) and "format" not in stored:
-        first_rates = {}  # Earlier releases always started at --learning-rate.
+    if folder and terms.is_basic and not (read_terms(folder) or {}).get("first_rates"):
+        first_rates = {}  # Its searches have begun at --learning-rate.
     return dataclasses.replace(setup, terms=dataclasses.replace(setup.terms, first_rates=first_rates, lengths=lengths))
 
 
@@ -186,8 +185,8 @@ def _compute_length_factor(phase: Phase[Any] | None) -> float:
     return float(phase.workers / max(1, round(exchange_of(phase.plan.strategy).client_fraction * phase.workers)))
 
 
-def _make_cluster(options: CompareArguments, version: int, saved: Mapping[str, Any] | None) -> Cluster:
-    cluster = options.make_cluster() if version < 4 and options.sites is None else spread_over_link(options)
+def _make_cluster(options: CompareArguments, saved: Mapping[str, Any] | None, *, is_basic: bool) -> Cluster:
+    cluster = options.make_cluster() if is_basic and options.sites is None else spread_over_link(options)
     return with_saved_prices(cluster, saved)
 
 
@@ -245,7 +244,7 @@ def _choose_first_rate(setup: Setup, candidate: Candidate, run: ResolvedRun) -> 
 
 
 def _make_candidates(
-    config: Config, strategies: Strategies, inputs: FitInputs | None, version: int
+    config: Config, strategies: Strategies, inputs: FitInputs | None, *, is_basic: bool
 ) -> tuple[Candidate, ...]:
     training = config.training
     counts_steps = training.max_steps is not None or bool(inputs and inputs.scheduler)
@@ -272,7 +271,7 @@ def _make_candidates(
     # One process then sees the examples of all workers together, in as many steps and on the same schedule.
     workers = config.parallel.workers
     options: tuple[str, ...] = ("--accumulate", str(training.accumulate * workers))
-    if version >= 4:
+    if not is_basic:
         options = ("--as-workers", str(workers), *options)
         baseline = dataclasses.replace(baseline, strategy=f"{OneProcess.__module__}:{OneProcess.__name__}")
     return dataclasses.replace(baseline, options=options), *others
@@ -282,30 +281,26 @@ def _make_terms(
     options: CompareArguments, folder: Path | None, strategies: Strategies, inputs: FitInputs | None
 ) -> tuple[ComparisonSettings, Config]:
     """Build a comparison's `ComparisonSettings` and shared training `Config` from the user's options."""
-    world, stored = options.parallel.world, read_terms(folder) if folder else None
-    inherited: dict[str, Any] = {"rules": options.run.rules, "steps": "suited", "dtype": "auto"}
+    backend = options.parallel.backend
+    stored = read_terms(folder) if folder else None
+    inherited: dict[str, Any] = {"defaults": "suited", "dtype": "auto"}
     if stored:
         arguments = stored["options"]
         inherited = stored | {
             "dtype": arguments[arguments.index("--dtype") + 1] if "--dtype" in arguments else Config().training.dtype
         }
-    config = as_config(inherit_settings(options, inherited, ["steps", "dtype"]))
-    rules = apply_tables(config, {"run": {"rules": inherited["rules"]}}, str((folder or Path()) / TERMS)).run.rules
-    earlier_defaults = {
-        name: value
-        for name, value in find_newer_defaults(config, rules).items()
-        if f"--{name.replace('_', '-')}" not in inherited.get("options", ())  # The user chose these at the start.
-    }
-    # --verbose only changes what the comparison prints, but earlier releases stored it among the options of the runs.
-    verbose = "--verbose" in inherited.get("options", ())
-    config = config.with_options(rules=rules, verbose=verbose, **earlier_defaults)
+    config = as_config(inherit_settings(options, inherited, ["defaults", "dtype"]))
+    facts = {name: inherited[name] for name in STORED_FACTS if name in inherited}
+    config = apply_tables(config, {"data": facts}, str((folder or Path()) / TERMS))
+    # --verbose only changes what the comparison prints, but a stored one may have it among the options of its runs.
+    config = config.with_options(verbose="--verbose" in inherited.get("options", ()))
     config = config if inputs else fit_vocabulary(config, config.data.data)
     precision = resolve_cpu_precision(config.training.dtype)
-    version = max(3, stored.get("format", 1)) if stored else FORMAT  # `read_terms` converts older ones to 3.
+    is_basic = bool(inherited.get("is_basic"))
     terms = ComparisonSettings(
-        candidates=_make_candidates(config, strategies, inputs, version),
-        world="mpi" if world == "mpi" else "simulated",
-        place=() if world == "mpi" else _get_placement_arguments(options),
+        candidates=_make_candidates(config, strategies, inputs, is_basic=is_basic),
+        backend="mpi" if backend == "mpi" else "simulated",
+        place=() if backend == "mpi" else _get_placement_arguments(options),
         options=to_shared_arguments(config.with_options(dtype=precision)),
         epochs=config.training.epoch_limit,
         max_steps=config.training.max_steps,
@@ -315,10 +310,13 @@ def _make_terms(
         seeds=options.seeds,
         equal=options.equal,
         finetuning=config.finetuning.finetune_epochs if config.model.description.kind == "dbn" else None,
-        cluster={} if world == "mpi" else dump_dataclass(_make_cluster(options, version, inherited.get("cluster"))),
-        rules=config.run.rules,
-        steps=config.training.steps,
-        format=version,
+        cluster={}
+        if backend == "mpi"
+        else dump_dataclass(_make_cluster(options, inherited.get("cluster"), is_basic=is_basic)),
+        holdout=None if config.data.holdout == Config().data.holdout else config.data.holdout,
+        reader=config.data.reader,
+        defaults=config.training.defaults,
+        is_basic=is_basic,
     )
     return terms, config
 
@@ -331,11 +329,12 @@ def read_terms(folder: Path) -> dict[str, Any] | None:
         return None
     if not isinstance(stored["options"], list):
         raise unreadable_error(path, remedy)
-    if stored.get("format", 1) not in range(1, FORMAT + 1):
+    if stored.get("format", 1) not in range(1, TERMS_FORMAT + 1):
         raise UsageError(f"{path} was written by a newer release of Anabranch. Upgrade, or choose another --out.")
-    if stored.get("rules") == 2:
-        stored["rules"] = UNTYPED_RULES if stored.get("format", 1) < 3 else TYPED_RULES
-    return {"rules": 1, "steps": "plain", **stored}  # Releases that did not store these keys always behaved this way.
+    try:
+        return upgrade_terms(stored)
+    except (AttributeError, LookupError, TypeError) as error:
+        raise unreadable_error(path, remedy) from error
 
 
 def _get_placement_arguments(options: CompareArguments) -> tuple[str, ...]:

@@ -137,10 +137,10 @@ def run_study(
     }
     baseline = results[terms.candidates[0].name]
     _check_divergence(baseline, list(results.values()), target)
-    if target is None and terms.measure.raced and not terms.is_legacy:
+    if target is None and terms.measure.raced and not terms.is_basic:
         target = choose_target(list(results.values()), untrained)
     elif target is None:
-        target = default_target(baseline, legacy=terms.steps == "plain" and terms.measure.raced)
+        target = default_target(baseline, by_mean=terms.defaults == "plain" and terms.measure.raced)
     places = rank_candidates(list(results.values()), target)
     return Study(terms, trials, results, target, places, untrained=untrained, cadences=cadences)
 

@@ -7,9 +7,10 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 from zlib import crc32
 
-from anabranch.data import CURRENT_RULES, Rules
+from anabranch.data.config import Holdout
 from anabranch.errors import UsageError
 from anabranch.experiments.cell import Cell
+from anabranch.migrations.experiments import TERMS_FORMAT
 from anabranch.optim import Rule
 from anabranch.strategies.registry.catalogue import UserStrategy, find, inspect_strategy
 from anabranch.strategies.registry.declaration import Capabilities, get_tuning_capabilities, has_default_rule, rule_of
@@ -25,24 +26,18 @@ from anabranch.training.config.arguments import TRAINING_FLAGS, to_run_options
 from anabranch.training.config.checks import get_model_defaults
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.parallel import expand_custom_options
-from anabranch.training.config.schema import GROUP_OF, Config, DefaultsMode
+from anabranch.training.config.schema import GROUP_OF, STORED_FACTS, Config, DefaultsMode
 from anabranch.training.measure import Measure, select_measure
 from anabranch.utils.fields import DefaultInt, DefaultStr
 from anabranch.utils.formatting import format_count
-from anabranch.utils.option_names import to_stored_name
 from anabranch.utils.platforms import FORBIDDEN_IN_FILE_NAMES
 
 Equal = Literal["examples", "time"]
 ComparisonBackend = Literal["simulated", "mpi"]
 
 BASELINE_NAME = "one process"
-FORMAT = 4
-"""Version of `terms.json`. Version 1 has no number, and none of the keys in `ADDED_TERMS`.
-
-Before version 3, `rules` 2 meant tables without column types. A comparison that began before version 4 stays at version
-3, and keeps its default target, the baseline's data order, the length of each run and the placement of the workers.
-"""
-ADDED_TERMS = ("max_steps", "by_loss", "first_rates", "objects", "lengths")
+OPTIONAL_TERMS = ("max_steps", "by_loss", "first_rates", "objects", "lengths", "holdout", "reader", "is_basic")
+"""The keys of `terms.json` that are left out while they are unset."""
 _MAX_SLUG = 100
 
 
@@ -103,7 +98,7 @@ class ComparisonSettings:
 
     Attributes:
         candidates: Candidates to compare. The first is the single-process baseline.
-        world: Backend, "simulated" or "mpi".
+        backend: "simulated" or "mpi".
         place: Arguments of `anabranch simulate` that select the cluster and the placement. Empty with MPI.
         options: Arguments of `anabranch train` that all runs share.
         epochs: Number of epochs per run, or None if only `max_steps` limits it.
@@ -115,19 +110,22 @@ class ComparisonSettings:
             one process needs for `epochs`.
         finetuning: Number of fine-tuning epochs, or None if the model is not a DBN.
         cluster: Contents of the cluster file that `place` names. Empty with MPI.
-        rules: Value of `--rules`, which pins the behavior of the release that started the comparison.
-        steps: Value of `--defaults`, which decides how unset hyperparameters are chosen.
+        holdout: The way in which a table's test rows are chosen, or None for the usual one.
+        reader: The number of the reader that `migrations.data` supplies for a stored comparison, if it needs one.
+        defaults: Value of `--defaults`, which decides how unset hyperparameters are chosen.
         max_steps: Number of updates per worker and run, or None if only `epochs` limits it.
         by_loss: Whether runs are ranked by their loss instead of their error rate.
         first_rates: Learning rate that is tried first instead of `rate`, by the name of the candidate.
         objects: Checksums of the Python objects that the runs use, by argument name.
         lengths: Factors by which a candidate's training and fine-tuning are longer, because only some of its workers
             train in each round, by the name of the candidate.
+        is_basic: Whether the target follows from the baseline alone, which has its own order of the data, all runs
+            have one length, and the workers share a site. Only a stored comparison has this method.
         format: Version of `terms.json`.
     """
 
     candidates: tuple[Candidate, ...]
-    world: ComparisonBackend
+    backend: ComparisonBackend
     place: tuple[str, ...]
     options: tuple[str, ...]
     epochs: int | None
@@ -138,14 +136,16 @@ class ComparisonSettings:
     equal: Equal
     finetuning: int | None = None
     cluster: Mapping[str, Any] = field(default_factory=dict)
-    rules: Rules = CURRENT_RULES
-    steps: DefaultsMode = "suited"
+    holdout: Holdout | None = None
+    reader: int | None = None
+    defaults: DefaultsMode = "suited"
     max_steps: int | None = None
     by_loss: bool = False
     first_rates: Mapping[str, float] = field(default_factory=dict)
     objects: Mapping[str, str] = field(default_factory=dict)
     lengths: Mapping[str, tuple[float, float]] = field(default_factory=dict)
-    format: int = FORMAT
+    is_basic: bool = False
+    format: int = TERMS_FORMAT
 
     def __post_init__(self) -> None:
         counts = {
@@ -164,9 +164,11 @@ class ComparisonSettings:
             )
 
     @property
-    def is_legacy(self) -> bool:
-        """Whether the comparison began before version 4 of `terms.json`, and keeps the methods of that time."""
-        return self.format < 4
+    def stored_arguments(self) -> tuple[str, ...]:
+        """The arguments that each run gets because of the way in which the comparison began."""
+        given: dict[str, object] = {"holdout": self.holdout, "reader": self.reader}
+        given |= {} if self.defaults == Config().training.defaults else {"defaults": self.defaults}
+        return tuple(word for name, value in given.items() if value for word in to_option_arguments(name, value))
 
     @property
     def measure(self) -> Measure:
@@ -204,7 +206,7 @@ class ComparisonSettings:
         candidates = tuple({name: getattr(candidate, name) for name in stored} for candidate in self.candidates)
         others = dataclasses.asdict(dataclasses.replace(self, candidates=()))
         del others["candidates"]
-        used = {name: value for name, value in others.items() if value or name not in ADDED_TERMS}
+        used = {name: value for name, value in others.items() if value or name not in OPTIONAL_TERMS}
         return {"contenders": candidates, **used}
 
 
@@ -250,7 +252,17 @@ _OPTIMIZER_FLAGS = frozenset(("--optimizer", "--momentum", "--early-momentum", "
 """Optimizer options other than the learning rate. Each takes one value."""
 
 PER_RUN_OPTIONS = frozenset(
-    ("validation_fraction", "strategy", "workers", "world", "epochs", "learning_rate", "seed", "rules", "steps")
+    (
+        "validation_fraction",
+        "strategy",
+        "workers",
+        "backend",
+        "epochs",
+        "learning_rate",
+        "seed",
+        "defaults",
+        *STORED_FACTS,
+    )
 )
 
 
@@ -294,8 +306,8 @@ def _make_run(
     return ComparisonRun(
         f"{candidate.slug}-{suffix}",
         (*common, *(word for item in texts.items() for word in to_option_arguments(*item)), "--test-each-epoch"),
-        next(iter(scaled.values())) * (1 if terms.world == "simulated" else 1 / candidate.workers),
-        exclusive=terms.world == "mpi",
+        next(iter(scaled.values())) * (1 if terms.backend == "simulated" else 1 / candidate.workers),
+        exclusive=terms.backend == "mpi",
         may_diverge=True,
         candidate=candidate,
         common=common,
@@ -315,9 +327,9 @@ def _get_shared_arguments(terms: ComparisonSettings, candidate: Candidate) -> tu
 
 
 def _get_launch_arguments(terms: ComparisonSettings, candidate: Candidate) -> tuple[str, ...]:
-    if terms.world == "simulated":
+    if terms.backend == "simulated":
         return ("simulate", *terms.place, "--trace", "0")
-    return ("train", "--world", "mpi" if candidate.workers > 1 else "single")
+    return ("train", "--backend", "mpi" if candidate.workers > 1 else "single")
 
 
 PER_RUN_OPTIONS |= {"out", "test_each_epoch", "max_steps"}
@@ -339,7 +351,7 @@ def to_shared_arguments(config: Config) -> tuple[str, ...]:
     defaults = get_model_defaults(config)
     defaults = defaults.with_options(model="mlp") if config.data.target else defaults
     # These have other defaults for a table, so a value that the user chose must be passed on even if it equals ours.
-    by_data = ("units", "gibbs_steps") if config.run.behavior.typed_columns else ()
+    by_data = ("units", "gibbs_steps")
     chosen = [name for name in by_data if not isinstance(config[name], DefaultStr | DefaultInt)]
     changed = {
         name: config[name]
@@ -356,7 +368,7 @@ def check_candidate_options(options: Sequence[str], name: str) -> None:
         shared -= {"bandwidth", "latency", "sites"}
     for word in options:
         flag = word.partition("=")[0]
-        if word.startswith("--") and to_stored_name(flag[2:].removeprefix("no-").replace("-", "_")) in shared:
+        if word.startswith("--") and flag[2:].removeprefix("no-").replace("-", "_") in shared:
             raise UsageError(
                 f"{flag} must be the same for all strategies. Remove it from '{name}', and pass it to anabranch "
                 "compare."

@@ -16,12 +16,11 @@ from anabranch.strategies.registry.parser import to_option_arguments
 from anabranch.training.config.checks import get_model_defaults
 from anabranch.training.config.parallel import AUTOMATIC_SWITCHES, expand_custom_options
 from anabranch.training.config.phase import PhaseOptions
-from anabranch.training.config.schema import GROUP_OF, OPTION_DECLARATIONS, Config
+from anabranch.training.config.schema import GROUP_OF, OPTION_DECLARATIONS, STORED_FACTS, Config
 from anabranch.training.outer_settings import OUTER_OPTIONS
 from anabranch.training.run import ResolvedRun
 from anabranch.utils.fields import DefaultFloat, DefaultInt, DefaultStr, is_unset_switch
 from anabranch.utils.notices import notice
-from anabranch.utils.option_names import to_standard_name, to_standard_value
 from anabranch.utils.plain_values import to_plain
 from anabranch.utils.platforms import quote_argument
 from anabranch.utils.status import hiding_status
@@ -30,8 +29,8 @@ _DATA = ("data", "test_data", "labels", "target", "problem", "header", "ignore",
 _EXAMPLES = ("token_dtype", "sample_weight", "subsample", "validation_fraction")
 _LENGTH = ("epochs", "max_steps", "finetune_epochs")
 _OUTPUT = ("eval_every", "likelihood_each", *(name for name, group in GROUP_OF.items() if group == "run"))
-_MACHINE = ("world", "processes", "survive", "threads", "device")
-_LEFT_OUT = frozenset(("model", "strategy", *_DATA, *_EXAMPLES, *_LENGTH, *_OUTPUT, *_MACHINE)) - {"rules"}
+_MACHINE = ("backend", "processes", "survive", "threads", "device")
+_LEFT_OUT = frozenset(("model", "strategy", *STORED_FACTS, *_DATA, *_EXAMPLES, *_LENGTH, *_OUTPUT, *_MACHINE))
 """The options that the caller of `fit` chooses. Every other option, including any future one, is passed on."""
 
 _SCHEDULE = ("schedule", "warm_up", "warm_up_steps")
@@ -89,13 +88,13 @@ def _describe_optimizer(run: ResolvedRun) -> str:
 
 
 def _collect_options(candidate: Candidate, requested: Config, run: ResolvedRun) -> dict[str, Any]:
-    """Return the options of `run` that `fit` would not choose by itself, by their stored names.
+    """Return the options of `run` that `fit` would not choose by itself.
 
     The hyperparameters have their resolved values. Options that follow from them, from the data or from the length of
     the run keep the `requested` ones, so that `fit` derives them again.
     """
     strategy_options = run.config.parallel.explicit_strategy_options().keys() - {"warm_start", *OUTER_OPTIONS}
-    hyperparameters = {field.name for field in dataclasses.fields(PhaseOptions)} & get_fit_options() | {"steps"}
+    hyperparameters = {field.name for field in dataclasses.fields(PhaseOptions)} & get_fit_options() | {"defaults"}
     general, of_model = Config(), get_model_defaults(requested)
     options = {}
     for name in (name for name in GROUP_OF if name not in _LEFT_OUT):
@@ -130,13 +129,11 @@ def _to_fit_arguments(
         options |= schedule
     carried = {name: value for name, value in options.items() if name not in get_fit_options()}
     if carried and isinstance(strategy, str):
-        words = (word for name, value in carried.items() for word in to_option_arguments(to_standard_name(name), value))
+        words = (word for name, value in carried.items() for word in to_option_arguments(name, value))
         strategy = " ".join([strategy, *map(quote_argument, words)])
     elif carried:
         strategy = StrategyWithOptions(strategy, carried)
-    passed = {
-        to_standard_name(name): to_standard_value(name, value) for name, value in options.items() if name not in carried
-    }
+    passed = {name: value for name, value in options.items() if name not in carried}
     functions = {"optimizer": objects.optimizer, "scheduler": objects.scheduler, "class_weight": objects.class_weight}
     return {"strategy": strategy, **passed, **{name: value for name, value in functions.items() if value is not None}}
 

@@ -49,7 +49,7 @@ def format_heading(study: Study) -> str:
 def describe_setup(study: Study) -> str:
     """Return sentences that name the model, the data, the cluster and the length of training."""
     terms = study.terms
-    where = f"Simulated cluster: {terms.cluster.get('name')}" if terms.world == "simulated" else "Backend: MPI"
+    where = f"Simulated cluster: {terms.cluster.get('name')}" if terms.backend == "simulated" else "Backend: MPI"
     if "--tasks-per-node" in terms.place:
         per_node = int(terms.place[terms.place.index("--tasks-per-node") + 1])
         where += f", {format_count(per_node, 'worker')} per node"
@@ -90,7 +90,7 @@ def _describe_conditions(study: Study) -> list[str]:
     if baseline.options:
         lines.append(
             f"One process accumulates {baseline.options[-1]} minibatches per update, so that it takes as many steps as "
-            f"each worker. They are {'not ' if study.terms.is_legacy else ''}the minibatches that the workers draw."
+            f"each worker. They are {'not ' if study.terms.is_basic else ''}the minibatches that the workers draw."
         )
     if "optimizer" in study.terms.objects:
         lines.append("Learning rates are those of the first parameter group. All groups are scaled by the same factor.")
@@ -124,7 +124,7 @@ def list_warnings(study: Study) -> list[str]:
 def make_comparison_notes(study: Study) -> list[str]:
     """Return the notes on method and caveats that a report shows below the tables."""
     terms = study.terms
-    clock = "virtual, on the simulated cluster" if terms.world == "simulated" else "wall-clock, measured with MPI"
+    clock = "virtual, on the simulated cluster" if terms.backend == "simulated" else "wall-clock, measured with MPI"
     budget = "on the same number of examples" if terms.equal == "examples" else "for as long as one process does"
     if _find_unequal_examples(study):
         budget = f"for {terms.length}{', or longer with client sampling' if terms.lengths else ''}"

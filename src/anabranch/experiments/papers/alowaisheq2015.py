@@ -185,8 +185,8 @@ def _make_timed_cells(quick: bool) -> list[Cell]:
     """Return the two runs that are timed on this machine: one process, and two MPI workers."""
     arguments = ("--epochs", str(_epochs(quick)[-1] // ROUND), "--seed", "0", *COMMON, *MAIN.options)
     return [
-        Cell("timed-1", ("train", "--world", "single", *arguments), 1, exclusive=True),
-        Cell("timed-2", ("train", "--world", "mpi", "--workers", "2", *arguments), 2, exclusive=True),
+        Cell("timed-1", ("train", "--backend", "single", *arguments), 1, exclusive=True),
+        Cell("timed-2", ("train", "--backend", "mpi", "--workers", "2", *arguments), 2, exclusive=True),
     ]
 
 

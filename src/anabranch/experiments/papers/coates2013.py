@@ -93,7 +93,7 @@ def make_training_cell(kind: str, ranks: int) -> Cell:
         "0",
         "--workers",
         "1",
-        "--split",
+        "--model-parallel",
         str(ranks),
         "--model",
         TRAINED[kind],

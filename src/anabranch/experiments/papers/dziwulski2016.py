@@ -167,7 +167,7 @@ def _list_candidates(machines: int) -> tuple[Candidate, ...]:
     data_parallel = ("--workers", str(machines), "--batch-size", str(100 // machines))
     local_sgd = ("--model", NETWORK, "--strategy", "averaging", "--every", "32", *data_parallel)
     averaging = _make_cell(f"averaging-{machines}", local_sgd, ROUNDS, 0, 1.5)
-    pipeline = (*plain, "--split", str(machines), "--cut", "layers", "--microbatches", "4")
+    pipeline = (*plain, "--model-parallel", str(machines), "--parallelism", "pipeline", "--microbatches", "4")
     baselines = (
         Candidate("pipeline", machines, pipeline, _make_training_cell(PLAIN, 0)),
         Candidate("allreduce", machines, (*plain, *data_parallel), _make_training_cell(PLAIN, 0)),

@@ -9,6 +9,7 @@ from anabranch.api.report.learning import build_epoch_axis
 from anabranch.api.report.page import Chart, Page, Section, Table, Tile
 from anabranch.api.report.records import Json
 from anabranch.api.report.sections import build_environment_table, build_key_value_table
+from anabranch.migrations.experiments import upgrade_comparison
 from anabranch.training.measure import Measure, select_measure
 from anabranch.training.run_directory import read_json
 from anabranch.utils.charts import Axis, ChartSpec, Series, thin_log_ticks
@@ -16,22 +17,14 @@ from anabranch.utils.formatting import format_count
 
 SPEED_UP = "speed-up"
 
-LEGACY_HEADERS = {
-    "times as fast": SPEED_UP,
-    "% wrong": "% error",
-    "MB a worker sent": "MB sent per worker",
-}
-"""Current wording of phrases in the table headers that earlier versions stored in `comparison.json`."""
 
 SETTING_LABELS = {
     "contenders": "candidates",
-    "world": "backend",
     "place": "backend options",
     "rate": "learning rate",
     "budget": "learning rate trials",
     "validation": "validation fraction",
     "finetuning": "fine-tuning epochs",
-    "steps": "defaults",
     "max_steps": "steps",
     "by_loss": "ranked by loss",
     "first_rates": "first learning rates",
@@ -48,7 +41,7 @@ def is_comparison(folder: Path) -> bool:
 
 def build_comparison_page(folder: Path) -> Page:
     """Build the report of the comparison in `folder`."""
-    comparison: Json = read_json(folder / "comparison.json")
+    comparison: Json = upgrade_comparison(read_json(folder / "comparison.json"))
     measure = select_measure(comparison["terms"].get("finetuning"), by_loss=comparison["terms"].get("by_loss", False))
     environment = folder / "environment.json"
     curves = [render_chart(spec) for spec in build_curve_specs(comparison, measure) if spec.series]
@@ -88,7 +81,7 @@ def build_tiles(comparison: Json, measure: Measure) -> tuple[Tile, ...]:
 
 def build_speed_up_charts(ranking: Json) -> list[Chart]:
     """Build the speed-up chart from the ranking table. Return an empty list if the table has no speed-ups."""
-    headers = [_update_header(header) for header in ranking["heads"]]
+    headers = ranking["heads"]
     column = headers.index(SPEED_UP) if SPEED_UP in headers else 0
     speed_ups = [(row[0], float(row[column])) for row in ranking["rows"] if column and row[column]]
     if not speed_ups:
@@ -116,7 +109,7 @@ def build_curve_specs(comparison: Json, measure: Measure, *, log_y: bool = False
         positions = runs[0].get("steps") or runs[0].get("after_epochs", range(1, length + 1))
         by_epoch.append(Series(name, list(positions)[:length], means, spread))
     title, note = f"Test {measure.name} vs.", "Mean and standard deviation over seeds."
-    time_axis = Axis("virtual time (s)" if comparison["terms"]["world"] == "simulated" else "time (s)", log=True)
+    time_axis = Axis("virtual time (s)" if comparison["terms"]["backend"] == "simulated" else "time (s)", log=True)
     epochs = Axis(f"epoch {measure.phase}", ticks=build_epoch_axis(by_epoch).ticks if by_epoch else ())
     unit = "epochs"
     if any("steps" in run for result in comparison["results"].values() for run in result["runs"]):
@@ -156,16 +149,9 @@ def build_learning_rate_section(trials: Json, measure: Measure) -> Section:
 
 def convert_table(table: Json) -> Table:
     """Convert a table stored in `comparison.json` to a report table."""
-    headers = [_update_header(header) for header in table["heads"]]
+    headers = table["heads"]
     rows = tuple(tuple(cell or "–" for cell in row) for row in table["rows"])
     return Table(table["title"], (headers[0] or "candidate", *headers[1:]), rows)
-
-
-def _update_header(header: str) -> str:
-    """Replace outdated wording in a table column header that an earlier release saved."""
-    for legacy, current in LEGACY_HEADERS.items():
-        header = header.replace(legacy, current)
-    return header
 
 
 def build_settings_section(config: Json, environment: Json | None) -> Section:

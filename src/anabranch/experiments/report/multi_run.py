@@ -21,7 +21,6 @@ from anabranch.training.listing import format_result
 from anabranch.training.run_directory import RunDirectory, SweepDirectory
 from anabranch.utils.charts import Axis, Series, format_value
 from anabranch.utils.formatting import format_count, format_duration
-from anabranch.utils.option_names import to_standard_value
 
 IGNORED_OPTIONS = {("run", "out"), ("run", "checkpoint_seconds")}
 
@@ -187,7 +186,7 @@ def _row(run: Run, scores: Scores) -> tuple[str, ...]:
         run.config["data"]["data"],
         run.strategy,
         str(summary["workers"] if summary else parallel["workers"]),
-        parallel["world"],
+        parallel["backend"],
         format_value(summary["samples_per_second"] and round(summary["samples_per_second"])) if summary else "–",
     )
 
@@ -237,7 +236,7 @@ def build_differences_section(runs: Sequence[Run]) -> Section:
     rows = [
         (
             format_flag(name),
-            *(format_option_value(to_standard_value(name, config.get((group, name), "–"))) for config in flat_configs),
+            *(format_option_value(config.get((group, name), "–")) for config in flat_configs),
         )
         for group, name in differing
     ]

@@ -15,6 +15,7 @@ from anabranch.api.report.page import Chart, Finding, Page, Section, Table, Tile
 from anabranch.api.report.records import Json
 from anabranch.api.report.sections import build_environment_table
 from anabranch.experiments.findings import chart_from_json
+from anabranch.migrations.experiments import upgrade_label
 from anabranch.training.run_directory import read_json
 from anabranch.utils.charts import data_ticks, format_value
 from anabranch.utils.formatting import format_count, format_duration, wrap_lines
@@ -25,8 +26,6 @@ ACCURACY_TOLERANCE = (
     1.5  # Allowed difference in accuracy, in percentage points. A relative 10% would accept almost any accuracy.
 )
 
-LEGACY_NAMES = {"foretold": "predicted", "in step": "synchronous", "pictures": "images"}
-"""Current names of the row labels and series that earlier versions stored in `results.json`."""
 
 UNIT_LABELS = {"times": "ratio", "bits a byte": "bits per byte"}
 """Display labels for the units stored in `results.json`."""
@@ -203,18 +202,9 @@ def label_entries(table: Json) -> list[Json]:
     rows: list[Json] = []
     shared = {"unit": table["unit"], "source": table.get("source", "paper")}
     for entry in table["entries"]:
-        label = _update_name(entry["label"]) or (rows[-1]["label"] if rows else "all")
-        rows.append(entry | {"label": label, "series": _update_name(entry["series"])} | shared)
+        label = upgrade_label(entry["label"]) or (rows[-1]["label"] if rows else "all")
+        rows.append(entry | {"label": label, "series": upgrade_label(entry["series"])} | shared)
     return rows
-
-
-def _update_name(name: str) -> str:
-    """Translate a row label or series name saved by an earlier release to its current spelling.
-
-    Only the text before the first comma can change.
-    """
-    prefix, comma, rest = name.partition(",")
-    return f"{LEGACY_NAMES.get(prefix, prefix)}{comma}{rest}"
 
 
 def _check_rows(rows: Sequence[Json], rule: str, excess: Callable[[float, float], float]) -> CheckResult:

@@ -21,7 +21,7 @@ from anabranch.simulation.sweep import (
     is_slower_than_baseline,
     make_sweep_captions,
 )
-from anabranch.training.run_directory import SweepDirectory, read_json, read_toml
+from anabranch.training.run_directory import SweepDirectory, read_json, read_options, read_toml
 from anabranch.utils.formatting import format_count, format_duration, format_three_digits
 
 MAX_IMAGE_WIDTH = 1072  # Width of the report's content, in CSS pixels.
@@ -60,7 +60,7 @@ def read_sweep(folder: Path) -> Sweep:
     directory = SweepDirectory(folder)
     rows = add_speed_ups(sorted(read_json(directory.results), key=lambda row: int(row["workers"])))
     runs = read_sweep_runs(folder)
-    config = runs[0].config if runs else read_toml(directory.options)
+    config = runs[0].config if runs else read_options(directory.options)
     per_run_options = {"workers", "out"}
     shared = {
         group: {k: v for k, v in options.items() if k not in per_run_options} for group, options in config.items()

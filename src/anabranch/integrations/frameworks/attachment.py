@@ -20,12 +20,13 @@ from anabranch.comm.tensors import all_gather_object, compute_checksum, find_dif
 from anabranch.errors import CheckpointError, UsageError, using_python_option_names
 from anabranch.hosted.site import note_checkpoint
 from anabranch.integrations.frameworks.ddp_sites import DDPSite, connect_all_sites, describe_sites
-from anabranch.loop.arguments import LOOP_ARGUMENTS, list_options, upgrade_site_options
+from anabranch.loop.arguments import LOOP_ARGUMENTS, list_options
 from anabranch.loop.handle import view_state
 from anabranch.loop.interface import Spread
 from anabranch.loop.plan import LoopPlan
 from anabranch.loop.ranks.connection import open_spread_session
 from anabranch.loop.wrappers import has_newly_loaded_state, unwrap_optimizers
+from anabranch.migrations.options import upgrade_loop_options
 from anabranch.models import extra_state
 from anabranch.optim.stored import decode_state, encode_state
 from anabranch.strategies.registry.declaration import capabilities_of
@@ -40,10 +41,8 @@ FORMAT = 5
 
 Format 1 had no options. Format 2 had no sites, in which a rank leaves out the tensors that the site's first rank has.
 Format 4 adds the length and the data order of a site in a job. Format 5 stores the tensors in an optimizer's nested
-dicts as tensors, and not as text. A state has the lowest of the formats 3 to 5 that can hold it.
+dicts as tensors, and not as text.
 """
-_FORMAT_WITHOUT_NESTING = 4
-_FORMAT_WITHOUT_JOB = 3
 
 SHARDING_REMEDY = (
     "SpreadCallback needs the full model on every rank, and can run DDP inside each site (see its process_group). To "
@@ -388,7 +387,7 @@ class Attachment:
         copies = self.site.find_copies(tensors) if self.site else []
         for name in copies:
             del tensors[name]
-        header = {"format": _FORMAT_WITHOUT_JOB, "ranks": self._size, "checksums": checksums, "optimizers": entries}
+        header = {"format": FORMAT, "ranks": self._size, "checksums": checksums, "optimizers": entries}
         header |= {
             "scaler": self._scaler and self._scaler.state_dict(),
             "options": list_options(self.replica.strategy),
@@ -396,9 +395,7 @@ class Attachment:
             "copies": copies,
         }
         if self._job:
-            header |= {"format": _FORMAT_WITHOUT_NESTING, "job": self._job.describe()}
-        if nested:
-            header["format"] = FORMAT
+            header["job"] = self._job.describe()
         tensors[_HEADER] = extra_state.encode("optimizer", header)
         return tensors
 
@@ -434,8 +431,8 @@ class Attachment:
             header = extra_state.decode(tensors[_HEADER], self._parameters[0].device)
         except (SafetensorError, KeyError, ValueError):
             return {}, {}, f"has a damaged strategy state for rank {rank}"
-        if self.is_site:
-            header["options"] = upgrade_site_options(header.get("options") or {})
+        options = list_options(self.replica.strategy)
+        header["options"] = upgrade_loop_options(header.get("options") or {}, options, is_site=self.is_site)
         problem = ""
         if header["format"] > FORMAT:
             problem = f"has a strategy state of format {header['format']}, which needs a newer Anabranch"
@@ -445,7 +442,7 @@ class Attachment:
             old = describe_sites(header.get("sites"))
             new = describe_sites(self._layout)
             problem = f"was saved with {old}, but this run has {new}"
-        elif changes := _describe_changes(header.get("options"), list_options(self.replica.strategy)):
+        elif changes := _describe_changes(header["options"], options):
             problem = f"was saved with {changes}"
         elif header["checksums"] != (self._job.loaded_checksums if self._job else self._compute_checksums()):
             problem = "has a strategy state that belongs to other weights than those that the trainer has loaded"

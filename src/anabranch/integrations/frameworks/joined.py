@@ -47,7 +47,7 @@ class JoinedTrainer:
             own = first if own.steps * first.epoch_steps == first.steps * own.epoch_steps else own
         self.own = own
         self.is_open = is_open and bool(own.epoch_steps)
-        self._reorders = self._stored.get("reorders", not header)  # A checkpoint of 0.4 keeps its order.
+        self._reorders = self._stored.get("reorders", not header)  # A checkpoint without that entry keeps its order.
         self._is_resumed = self._stored.get("own") == list(own)
         length = self._stored["length"] if self._is_resumed else own
         self.steps = int(length[0])

@@ -9,12 +9,9 @@ In an RBM or a linear layer, a weight matrix [outputs, inputs] and a batch of n 
 
 from anabranch.kernels.products.backends import PLAIN, MatmulBackends, get_matmul_backend, using_matmul_backend
 
-Ways = MatmulBackends  # deprecated
-
 __all__ = [
     "PLAIN",
     "MatmulBackends",
-    "Ways",  # deprecated
     "get_matmul_backend",
     "using_matmul_backend",
 ]

@@ -62,8 +62,8 @@ def _load_tiled(dtype: torch.dtype) -> Multiply:
 
     if not has_fma():
         notice(
-            f"{flag('products', 'tiled')} is about 50 times slower without fused multiply-add, which this processor or "
-            f"NUMBA_CPU_NAME lacks. Use another machine, or start a new run with {flag('products', 'torch')}."
+            f"{flag('matmul', 'tiled')} is about 50 times slower without fused multiply-add, which this processor or "
+            f"NUMBA_CPU_NAME lacks. Use another machine, or start a new run with {flag('matmul', 'torch')}."
         )
     return paired.multiply if dtype == torch.bfloat16 else tiled.multiply
 
@@ -147,14 +147,11 @@ class MatmulBackends(NamedTuple):
         known, names = get_available_backends(dtype), ["torch"] if name == PLAIN else name.split(",")
         if len(names) not in (1, 3) or not known.keys() >= set(names):
             raise UsageError(
-                f"{flag('products')} {name} is not available for {str(dtype).removeprefix('torch.')} on this machine. "
+                f"{flag('matmul')} {name} is not available for {str(dtype).removeprefix('torch.')} on this machine. "
                 f"Available backends: {', '.join(known)}. Pass one of them, 'auto' or '{PLAIN}'. "
                 "Three comma-separated backends set the forward, input-gradient and weight-gradient matmuls separately."
             )
         return cls(*(known[backend] for backend in names * (3 // len(names))))
-
-
-Ways = MatmulBackends  # deprecated
 
 
 _CURRENT_BACKEND = ContextVar("products", default=PLAIN)
@@ -215,9 +212,6 @@ def select_backends(rows: int, inputs: int, outputs: int, dtype: torch.dtype) ->
             file.write(name.encode())
             os.link(file.name, path)  # among concurrent runs, the first to link decides for all
     return _read_cached_choice(path, dtype) or name
-
-
-remembered = select_backends  # deprecated
 
 
 def _read_cached_choice(path: Path, dtype: torch.dtype) -> str | None:

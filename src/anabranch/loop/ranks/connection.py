@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.distributed.constants import default_pg_nccl_timeout, default_pg_timeout
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.launchers import World, detect_launched_ranks
+from anabranch.comm.launchers import BackendName, detect_launched_ranks
 from anabranch.comm.native import AllreduceMode, using_allreduce
 from anabranch.comm.processes import open_session
 from anabranch.comm.tensors import find_differences
@@ -61,7 +61,7 @@ def is_mpi_communicator(group: object) -> "TypeGuard[Comm]":
 
 
 def open_spread_session(
-    backend: World, allreduce: AllreduceMode, process_group: object
+    backend: BackendName, allreduce: AllreduceMode, process_group: object
 ) -> AbstractContextManager[Communicator]:
     """Return a context manager that yields a communicator over the ranks that train together. Collective.
 
@@ -94,7 +94,7 @@ def open_spread_session(
 
 def open_spread_allreduce(
     comm: Communicator,
-    backend: World,
+    backend: BackendName,
     allreduce: AllreduceMode,
     process_group: dist.ProcessGroup | None,
     strategy: Strategy,
@@ -126,5 +126,5 @@ def get_torch_ranks(comm: Communicator, process_group: object) -> list[int]:
     return [dist.get_rank()] if comm.size == 1 and count_process_group_ranks() else list(range(comm.size))
 
 
-def _get_default_group(backend: World) -> dist.ProcessGroup | None:
+def _get_default_group(backend: BackendName) -> dist.ProcessGroup | None:
     return dist.group.WORLD if backend != "mpi" and count_process_group_ranks() else None

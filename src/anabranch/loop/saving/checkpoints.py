@@ -13,7 +13,7 @@ from torch import Tensor
 from anabranch.backup import format_job
 from anabranch.comm.tensors import hash_tensors
 from anabranch.errors import CheckpointError
-from anabranch.loop.arguments import list_options, upgrade_site_options
+from anabranch.loop.arguments import list_options
 from anabranch.loop.loop_arguments import LoopArguments
 from anabranch.loop.progress import LoopProgress
 from anabranch.loop.runner import Runner
@@ -32,6 +32,7 @@ from anabranch.loop.saving.site_copy import SiteCopy, find_other_schedulers
 from anabranch.loop.saving.state import MODULE_PREFIX
 from anabranch.loop.setup import Setup
 from anabranch.loop.wrappers import has_newly_loaded_state
+from anabranch.migrations.options import upgrade_loop_options
 from anabranch.models.state import FROZEN, ModuleState
 from anabranch.strategies import Strategy
 from anabranch.strategies.runtime.roles import may_have_placeholders
@@ -239,8 +240,10 @@ class LoopCheckpoints:
         return {name: p for name, p in self._setup.module.named_parameters() if id(p) in trained}
 
     def _check_header(self, saved: Mapping[str, Any]) -> None:
-        if self._setup.elastic_group:
-            saved = {**saved, "options": upgrade_site_options(saved["options"])}
+        options = upgrade_loop_options(
+            saved["options"], self._header["options"], is_site=bool(self._setup.elastic_group)
+        )
+        saved = {**saved, "options": options}
         parts = ["agreement"] if self._is_complete(saved) else ["agreement", "options"]
         old, new = ({name: x for part in parts for name, x in each[part].items()} for each in (saved, self._header))
         if differing := [name for name in old if new.get(name, old[name]) != old[name]]:
@@ -264,7 +267,7 @@ class LoopCheckpoints:
             schedule.load_state_dict(copy.deepcopy(state))
             schedule.is_per_pass = False  # unless the checkpoint has passes
         self._load_averages(content.get("averages", {}))
-        place = content.get("place", {"waits_for_all": len(optimizers) > 1})  # Release 0.5 stored none.
+        place = content.get("place", {"waits_for_all": len(optimizers) > 1})  # Format 1 has none.
         # Loading lets a site enter its job, where it may at once describe its loop to a newcomer.
         self._progress.restore(content["order"], saved, place)
         if self._is_complete(header):

@@ -44,7 +44,7 @@ def convert_state(state: Mapping[str, Tensor], task: UserLoopTask) -> TaskState:
     and, in fault-tolerant training, the identity of the job.
     """
     steps = int(state["steps"])
-    # Earlier releases kept the outer optimizer of a half-precision module in that precision.
+    # A stored state may have the outer optimizer of a half-precision module in that precision.
     half = torch.float16, torch.bfloat16
     tensors = {name: x.to(task.objective.weights.dtype) if x.dtype in half else x for name, x in state.items()}
     if task.group:

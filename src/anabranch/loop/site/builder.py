@@ -215,10 +215,10 @@ class SiteBuilder:
         check_examples(self.examples, resolved.strategy, splits=bool(options.split_batches))
         check_optimizers(self.optimizers, resolved.strategy, has_sites=True)
         news = {} if is_hosted() else dict(resolved.adopted)  # A friend expects to get the host's.
-        if options.min_sites is None and job.get("min_replicas", 1) != 1:
-            check_site_options(None, job["min_replicas"], None)
-            options = replace(options, min_sites=job["min_replicas"])
-            news["min_replicas"] = options.min_sites
+        if options.min_sites is None and job.get("min_sites", 1) != 1:
+            check_site_options(None, job["min_sites"], None)
+            options = replace(options, min_sites=job["min_sites"])
+            news["min_sites"] = options.min_sites
         if resolved.keeps_exact and not request.is_default:
             announce("The job has named no strategy, so this site also keeps exact steps.")
         if news:

@@ -207,10 +207,10 @@ class SplitNetwork(nn.Module):
         local_stages = [
             (index, module) for index, module in enumerate(self.stages) if not isinstance(module, _IdleStage)
         ]
-        if self.plan.cut != "layers" or len(local_stages) != 1:
+        if self.plan.parallelism != "pipeline" or len(local_stages) != 1:
             raise UsageError(
                 "This strategy needs exactly one pipeline stage per rank, but the network is partitioned differently. "
-                f"Use {flag('cut', 'layers')}."
+                f"Use {flag('parallelism', 'pipeline')}."
             )
         index, module = local_stages[0]
         return index, module if index else nn.Sequential(self.data, module), partial(self._report_pass, index)

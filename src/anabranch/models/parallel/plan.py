@@ -2,10 +2,10 @@
 
 Ranks exchange activations only between stages. There are three schemes, listed with their stored names:
 
-- Tensor parallelism ("units"): each rank computes some units of every layer and receives all inputs of the layer. For
+- Tensor parallelism: each rank computes some units of every layer and receives all inputs of the layer. For
   images, it computes some rows and exchanges only the boundary rows.
-- Pipeline parallelism ("layers"): each rank computes a run of consecutive layers.
-- Hybrid parallelism ("examples"): convolutions are data parallel, and fully connected layers are tensor parallel
+- Pipeline parallelism: each rank computes a run of consecutive layers.
+- Hybrid parallelism: convolutions are data parallel, and fully connected layers are tensor parallel
   (Krizhevsky 2014).
 """
 
@@ -18,7 +18,7 @@ from typing import Literal, NamedTuple, get_args
 import torch
 from torch import Tensor, nn
 
-from anabranch.errors import UsageError, flag
+from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.models.modes import evaluating, has_gradient_hooks, has_hooks
 from anabranch.models.parallel.layers import ELEMENTWISE_LAYERS, Divisible, shard_by_rows, shard_by_units
 from anabranch.models.parallel.layout import (
@@ -72,7 +72,7 @@ def trace_layers(network: nn.Module, inputs: Shape, option: str) -> Iterator[Pla
     if not layers:
         raise UsageError(
             f"Cannot partition {type(network).__name__}, because it is not a plain sequence of layers. Pass a "
-            f"torch.nn.Sequential without hooks. For training, {flag('cut', 'fsdp')} shards any module."
+            f"torch.nn.Sequential without hooks. For training, {flag('parallelism', 'fsdp')} shards any module."
         )
     parameter, shape = next(network.parameters(), torch.empty(0)), inputs
     for number, (name, module) in enumerate(layers):
@@ -160,8 +160,8 @@ def estimate_layer_cost(layer: PlannedLayer) -> int:
     return weights * positions
 
 
-Cut = Literal["units", "layers", "examples"]
-CUTS: tuple[Cut, ...] = get_args(Cut)
+Parallelism = Literal["tensor", "pipeline", "hybrid"]
+PARALLELISMS: tuple[Parallelism, ...] = get_args(Parallelism)
 _RESHAPING = (nn.Flatten, nn.Unflatten)
 
 
@@ -186,14 +186,14 @@ class SplitPlan:
 
     Attributes:
         ranks: Number of ranks per replica.
-        cut: Kind of parallelism: "units" (tensor), "layers" (pipeline) or "examples" (hybrid).
+        parallelism: Kind of parallelism: "tensor", "pipeline" or "hybrid".
         inputs: Input shape of one example.
         data: Parameter-free layers before the first stage, which every rank applies to the whole batch.
         stages: Stages in forward order.
     """
 
     ranks: int
-    cut: Cut
+    parallelism: Parallelism
     inputs: Shape
     data: tuple[PlannedLayer, ...]
     stages: tuple[Stage, ...]
@@ -219,7 +219,13 @@ class SplitPlan:
 
 
 def build_split_plan(
-    network: nn.Module, inputs: Shape, ranks: int, cut: Cut = "units", step: int = 1, *, balance_by_count: bool = False
+    network: nn.Module,
+    inputs: Shape,
+    ranks: int,
+    parallelism: Parallelism = "tensor",
+    step: int = 1,
+    *,
+    balance_by_count: bool = False,
 ) -> SplitPlan:
     """Partition `network` over `ranks` ranks and return the model-parallel plan.
 
@@ -227,16 +233,22 @@ def build_split_plan(
         network: Sequence of layers, which may be on the meta device.
         inputs: Input shape of one example.
         ranks: Number of ranks per replica.
-        cut: Kind of parallelism: "units" (tensor), "layers" (pipeline) or "examples" (hybrid).
+        parallelism: Kind of parallelism: "tensor", "pipeline" or "hybrid".
         step: Number of consecutive units that must stay on the same rank.
         balance_by_count: Whether to balance pipeline stages by their number of layers instead of their compute cost.
     """
-    option = "parts" if balance_by_count else "split"
+    if parallelism not in PARALLELISMS:
+        raise unknown_name("parallelism", parallelism, PARALLELISMS)
+    option = "parts" if balance_by_count else "model_parallel"
     layers = list(trace_layers(network, inputs, option))
     if not any(map(is_trainable_layer, layers)):
         raise UsageError("Cannot partition a network that has no trainable parameters. Unfreeze at least one layer.")
     check_independent_weights(layers, option)
-    owners = _assign_pipeline_ranks(layers, ranks, option, balance_by_count=balance_by_count) if cut == "layers" else []
+    owners = (
+        _assign_pipeline_ranks(layers, ranks, option, balance_by_count=balance_by_count)
+        if parallelism == "pipeline"
+        else []
+    )
     data, stages, reshapes = list[PlannedLayer](), list[Stage](), list[PlannedLayer]()
     input_shape = inputs
     for layer in layers:
@@ -250,7 +262,7 @@ def build_split_plan(
             else:
                 data.append(layer)
         else:
-            stages = _append_stage(stages, _build_stage(layer, input_shape, ranks, cut, owners, step), reshapes)
+            stages = _append_stage(stages, _build_stage(layer, input_shape, ranks, parallelism, owners, step), reshapes)
             reshapes = []
         input_shape = layer.output_shape
     if reshapes:
@@ -259,20 +271,20 @@ def build_split_plan(
             _build_single_rank_stage(reshapes, stages[-1].output_layout.shape, ranks, owners[-1] if owners else 0),
             [],
         )
-    result = SplitPlan(ranks, cut, inputs, tuple(data), tuple(stages))
+    result = SplitPlan(ranks, parallelism, inputs, tuple(data), tuple(stages))
     if idle := sum(
         not any(layer.is_on_rank(rank) and is_trainable_layer(layer) for layer in result.layers[len(data) :])
         for rank in range(ranks)
     ):
         raise UsageError(
             f"The network has too few units for {ranks} ranks, so {idle} of them would have nothing to train. "
-            f"Enlarge the network, or {format_rank_advice('split', ranks - idle)}."
+            f"Enlarge the network, or {format_rank_advice('model_parallel', ranks - idle)}."
         )
     return result
 
 
 def _build_stage(
-    layer: PlannedLayer, input_shape: Shape, ranks: int, cut: Cut, owners: Sequence[int], step: int
+    layer: PlannedLayer, input_shape: Shape, ranks: int, parallelism: Parallelism, owners: Sequence[int], step: int
 ) -> Stage:
     """Build a stage (a group of layers without communication) that contains only `layer`."""
     if owners:
@@ -280,9 +292,9 @@ def _build_stage(
     if any(map(has_hooks, layer.module.modules())):
         raise UsageError(
             f"Layer {layer.name} ({type(layer.module).__name__}) has hooks or a replaced forward, which would see "
-            f"only one shard. Use {flag('cut', 'layers')}, which does not shard layers."
+            f"only one shard. Use {flag('parallelism', 'pipeline')}, which does not shard layers."
         )
-    if cut == "examples" and is_image_shape(input_shape) and is_image_shape(layer.output_shape):
+    if parallelism == "hybrid" and is_image_shape(input_shape) and is_image_shape(layer.output_shape):
         _reject_batch_norm(layer)
         shares = tuple((rank, rank + 1) for rank in range(ranks))
         layer = replace(layer, intervals=shares, shared=True)
@@ -292,8 +304,8 @@ def _build_stage(
         sharding = shard_by_units(layer.module, input_shape) or sharding
     if sharding is None:
         raise UsageError(
-            f"Layer {layer.name} ({type(layer.module).__name__}) cannot be sharded. Use {flag('cut', 'layers')}, "
-            "or implement anabranch.models.parallel.layers.Divisible in the layer."
+            f"Layer {layer.name} ({type(layer.module).__name__}) cannot be sharded. Use "
+            f"{flag('parallelism', 'pipeline')}, or implement anabranch.models.parallel.layers.Divisible in the layer."
         )
     axis = sharding.cut_axis
     held = Layout(
@@ -310,7 +322,7 @@ def _build_stage(
         length = layer.output_shape[axis - 1]
         raise UsageError(
             f"Layer {layer.name} has only {length} output rows or units to divide over {ranks} ranks. "
-            f"Switch to {flag('cut', 'layers')}, or {format_rank_advice('split', length)}."
+            f"Switch to {flag('parallelism', 'pipeline')}, or {format_rank_advice('model_parallel', length)}."
         )
     return Stage(wanted, held, (replace(layer, sharding=sharding, intervals=held.intervals, shared=shared),))
 
@@ -373,7 +385,7 @@ def _reject_batch_norm(layer: PlannedLayer) -> None:
     if is_batch_norm(layer.module):
         raise UsageError(
             f"Layer {layer.name} ({type(layer.module).__name__}) needs the whole batch, which hybrid parallelism "
-            f"splits across ranks. Use {flag('cut', 'layers')}."
+            f"splits across ranks. Use {flag('parallelism', 'pipeline')}."
         )
 
 
@@ -386,7 +398,7 @@ def _assign_pipeline_ranks(
     """
     trained = [layer.number for layer in layers if is_trainable_layer(layer)]
     if len(trained) < ranks:
-        alternative = "" if option == "parts" else f", or switch to {flag('cut', 'units')}"
+        alternative = "" if option == "parts" else f", or switch to {flag('parallelism', 'tensor')}"
         kind = (
             "weights"
             if len(trained) == sum(estimate_layer_cost(layer) > 0 for layer in layers)

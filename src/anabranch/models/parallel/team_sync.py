@@ -164,6 +164,6 @@ class _LockstepRequest:
 
 def _make_unsupported_error() -> Unsupported:
     return Unsupported(
-        f"{flag('split')} cannot be combined with shared memory or one-sided windows. Use a dedicated parameter server "
-        f"with {flag('server')} ranks:1."
+        f"{flag('model_parallel')} cannot be combined with shared memory or one-sided windows. Use a dedicated "
+        f"parameter server with {flag('server')} ranks:1."
     )

@@ -28,17 +28,6 @@ Metric = Callable[[Any, Tensor], Any]
 """Function that maps the outputs and targets of all examples to a number or a one-element tensor."""
 
 
-@torch.no_grad()
-def classification_error(network: nn.Module, batches: Iterable[Batch]) -> float:
-    """Return the fraction of examples whose predicted class (the largest logit) differs from their label."""
-    wrong, total = 0, 0
-    with evaluating(network):
-        for batch in batches:
-            wrong += int((logits_of(batch.through(network)).argmax(dim=1) != batch.y).sum())
-            total += len(batch)
-    return wrong / total
-
-
 @dataclass(frozen=True)
 class LayerFit:
     """Metrics of how well one RBM of a deep belief network models its input, averaged over examples.

@@ -123,7 +123,6 @@ def log_partition(
     seed: int = 0,
     max_exact_units: int = MAX_EXACT_UNITS,
     checked: bool = True,
-    most_exact: int = MAX_EXACT_UNITS,  # deprecated
 ) -> LogPartition:
     """Compute the log partition function (log Z) of an RBM, exactly if the RBM is small and otherwise by sampling.
 
@@ -139,7 +138,6 @@ def log_partition(
         max_exact_units: Z is summed exactly if a layer has at most `2**max_exact_units` states and the sum is not too
             expensive. Pass 0 to always use AIS.
         checked: Whether to check the estimate by also running AIS in reverse.
-        most_exact: Deprecated alias of `max_exact_units`.
 
     Raises:
         UsageError: If `runs` is less than 3 or `steps` is less than 1.
@@ -156,8 +154,6 @@ def log_partition(
         >>> round(float(estimate), 1), estimate.runs
         (6.9, 100)
     """
-    if most_exact != MAX_EXACT_UNITS:
-        max_exact_units = most_exact
     if runs < 3 or steps < 1:
         raise UsageError(
             f"Annealed importance sampling needs at least 3 runs and 1 step, but got runs={runs} and steps={steps}. "

@@ -105,7 +105,7 @@ def fit_terms(terms: Sequence[Sequence[float]], seconds: Sequence[float]) -> lis
 
 def _get_cost_terms(row: StepMeasurement) -> tuple[float, ...]:
     load, unfused = row.load, 0.0 if row.fused else 1.0
-    return 1.0, row.batch * load.flop, row.batch * load.activities, load.parameters, unfused, unfused * load.parameters
+    return 1.0, row.batch * load.flop, row.batch * load.activations, load.parameters, unfused, unfused * load.parameters
 
 
 def _invert_cost(cost: float) -> float:

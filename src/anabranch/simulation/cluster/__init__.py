@@ -20,8 +20,6 @@ from anabranch.simulation.cluster.workers import (
     Pace,
     Placement,
     augmentation_seconds,
-    fates,  # deprecated
-    losses,  # deprecated
     schedule_failures,
     schedule_message_losses,
     slowdown,
@@ -47,10 +45,8 @@ __all__ = [
     "Straggling",
     "augmentation_seconds",
     "customize_cluster",
-    "fates",  # deprecated
     "get_accelerator",
     "load_cluster",
-    "losses",  # deprecated
     "predict_collective",
     "schedule_failures",
     "schedule_message_losses",

@@ -10,6 +10,7 @@ from typing import Any
 import tomli_w
 
 from anabranch.errors import CheckpointError, UsageError, flag, unknown_name
+from anabranch.migrations.experiments import has_long_links
 from anabranch.simulation.cluster.collectives import OPERATIONS
 from anabranch.simulation.cluster.description import Cluster
 from anabranch.simulation.cluster.units import convert_units
@@ -43,7 +44,7 @@ def load_cluster(name_or_path: str) -> Cluster:
 
     Example:
         >>> from dataclasses import replace
-        >>> from anabranch.cluster import Link, load_cluster
+        >>> from anabranch.simulation.cluster import Link, load_cluster
         >>> cluster = load_cluster("ethernet-1g")
         >>> cluster.nodes.count, cluster.nodes.cores
         (64, 16)
@@ -84,12 +85,11 @@ def to_toml(cluster: Cluster) -> str:
 def with_saved_prices(cluster: Cluster, saved: Path | Mapping[str, Any] | None) -> Cluster:
     """Return `cluster` with the prices of long links with which a simulation began, if that is being resumed.
 
-    `saved` is the cluster that it stored, as a file or parsed. Releases before 0.3 stored no `long_links`.
+    `saved` is the cluster that it stored, as a file or parsed.
     """
     if isinstance(saved, Path):
         saved = _read_saved(saved) if saved.exists() else None
-    network = saved.get("network") if isinstance(saved, Mapping) else None
-    if not isinstance(network, Mapping) or network.get("long_links"):
+    if has_long_links(saved):
         return cluster
     return replace(cluster, network=replace(cluster.network, long_links=False))
 

@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from anabranch.errors import UsageError, flag
 from anabranch.simulation.cluster.description import Link
-from anabranch.utils.formatting import format_duration
+from anabranch.utils.formatting import format_bytes, format_duration
 
 Quantity = Literal["bandwidth", "time", "size", "rate"]
 
@@ -136,9 +136,7 @@ def format_bandwidth(bytes_per_second: float) -> str:
     """Format a bandwidth with three significant digits and a unit, as in "117 MB/s"."""
     if bytes_per_second == math.inf:
         return "unlimited"
-    units = (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3))
-    unit, scale = next(((unit, scale) for unit, scale in units if bytes_per_second >= 0.9995 * scale), ("bytes", 1.0))
-    return f"{bytes_per_second / scale:.3g} {unit}/s"
+    return f"{format_bytes(bytes_per_second)}/s"
 
 
 def _get_scale(unit: str, kind: Quantity) -> float | None:

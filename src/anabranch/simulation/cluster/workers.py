@@ -36,7 +36,7 @@ class Load:
         kind: Kind of objective, which selects the entry of `Cluster.compute`.
         parameters: Number of model parameters.
         flop: Matmul FLOPs per example.
-        activities: Number of activations computed per example.
+        activations: Number of activations computed per example.
         buffers: Bytes of the model's buffers, such as running statistics, which are sent with each push to a server.
         matrices: Weight matrices whose gradients can be sent as sufficient factors. Each is a tuple of its offset in
             the flat weights, its rows, its columns, and the number of factor pairs per example.
@@ -47,16 +47,11 @@ class Load:
     kind: LoadKind
     parameters: int
     flop: int
-    activities: int
+    activations: int
     buffers: int = 0
     matrices: tuple[tuple[int, int, int, int], ...] = ()
     shapes: tuple[tuple[int, ...], ...] = field(default=(), compare=False)
     profile: "ModelProfile | None" = field(default=None, compare=False, repr=False)
-
-    @property
-    def activations(self) -> int:
-        """The number of neuron activations computed per example. Alias of `activities`."""
-        return self.activities
 
 
 def step_seconds(compute: Sequence[Speed], load: Load, batch: int, precision: Precision, *, fused: bool) -> float:
@@ -175,10 +170,6 @@ def schedule_message_losses(cluster: Cluster, workers: int) -> dict[int, list[tu
     return {rank: sorted(events) for rank, events in schedule.items()}
 
 
-fates = schedule_failures  # deprecated
-losses = schedule_message_losses  # deprecated
-
-
 def find_slow_periods(cluster: Cluster, workers: int, rank: int) -> list[SlowPeriod]:
     """Return the time intervals in which an injected slowdown fault affects the simulated worker `rank`."""
     events = _iter_failures(cluster, workers, only=rank)
@@ -275,11 +266,6 @@ class Placement:
             return self.per_node
         return max(1 if self.nodes.spread else self.nodes.devices, -(-self.workers // self.nodes.count))
 
-    @cached_property
-    def full(self) -> int:  # deprecated
-        """The number of workers on a completely filled node. Deprecated alias of `node_capacity`."""
-        return self.node_capacity
-
     def node(self, rank: int) -> int:
         """Return the index of the node on which `rank` runs."""
         return rank // self.node_capacity
@@ -297,8 +283,6 @@ class Placement:
     def max_per_node(self) -> int:
         """The largest number of workers on a node."""
         return min(self.node_capacity, self.workers)
-
-    most = max_per_node  # deprecated
 
     @property
     def oversubscribed(self) -> bool:

@@ -10,7 +10,6 @@ if TYPE_CHECKING:
     from anabranch.simulation.parallelism.step import StepEstimate, estimate_step
 
 __all__ = ["MemoryEstimate", "StepEstimate", "WorkerLayout", "estimate_step"]
-__all__ += ["choose_layout"]  # deprecated import path
 
 export_lazily(
     __name__,
@@ -18,6 +17,5 @@ export_lazily(
         "simulation.parallelism.layout": "WorkerLayout",
         "simulation.parallelism.memory": "MemoryEstimate",
         "simulation.parallelism.step": "StepEstimate estimate_step",
-        "planning.layout_search": "choose_layout",
     },
 )

@@ -8,13 +8,10 @@ if TYPE_CHECKING:
     from anabranch.simulation.profiles.profile import LayerProfile, MeasuredStep, ModelProfile
 
 __all__ = ["LayerProfile", "MeasuredStep", "ModelProfile"]
-__all__ += ["TransformerSizes", "profile_model"]  # deprecated import path
 
 export_lazily(
     __name__,
     {
         "simulation.profiles.profile": "LayerProfile MeasuredStep ModelProfile",
-        "planning.model_sources": "profile_model",
-        "planning.transformer_profile": "TransformerSizes",
     },
 )

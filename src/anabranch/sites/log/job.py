@@ -39,8 +39,6 @@ from anabranch.sites.log.events import (
     encode,
     parse_event,
 )
-from anabranch.sites.log.events import TOO_SLOW as TOO_SLOW  # deprecated
-from anabranch.sites.log.events import identify_event as identify_event  # deprecated
 from anabranch.sites.log.pace import Effort, add_round
 from anabranch.sites.log.polls import Noted, Poll, add_answer, add_note
 from anabranch.sites.log.verdicts import FINISHED, Arrival, has_all_steps, parse_arrival, remember_norm, weigh_updates
@@ -91,12 +89,6 @@ class Position(NamedTuple):
     def with_generation(self, generation: int) -> "Position":
         """Return this position in another `generation` of its job."""
         return self._replace(origin=generation << _ID_BITS | self.job_id)
-
-    def is_after(self, other: "Position") -> bool:  # deprecated: `Weights.is_after` also knows the rollbacks
-        """Return whether this state may replace `other`: it has more rounds, unless generations of one job decide."""
-        if self.job_id == other.job_id and self.generation != other.generation:
-            return self.generation > other.generation
-        return self.round > other.round
 
 
 class Origin(NamedTuple):

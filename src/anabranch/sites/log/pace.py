@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 
 from anabranch.sites.definition import SPLIT_BATCHES
 from anabranch.sites.log.gain import describe_gain, read_gain
-from anabranch.sites.log.step_clock import StepClock as StepClock  # deprecated
 from anabranch.sites.log.verdicts import Arrival
 
 _STRETCHES = 7

@@ -34,7 +34,6 @@ from anabranch.utils.formatting import (
     format_throughput,
     format_time_span,
 )
-from anabranch.utils.option_names import to_standard_name, to_standard_value
 
 Status = dict[str, Any]
 
@@ -219,7 +218,7 @@ def _read_options(definition: str | None, choice: str, *, splits: bool) -> dict[
         return {}
     shown = {name: value for name, value in options.items() if name not in (KEEPS_EXACT, ORDER_SITE, SPLIT_BATCHES)}
     shown |= {SPLIT_BATCHES: True} if splits else {}
-    return {to_standard_name(name): to_standard_value(name, value) for name, value in shown.items()}
+    return shown
 
 
 def _find_least(rows: list[dict[str, Any]], key: str) -> float | None:

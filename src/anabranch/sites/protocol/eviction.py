@@ -32,7 +32,7 @@ class EvictionPolicy:
         """Call the members that are late for the current round, and return whether this has asked to remove any.
 
         `arrived` has the IDs of the sites that have reached the round, and `since` is the time at which the wait began.
-        A site is removed if it does not answer the call, unless fewer than `min_replicas` would remain.
+        A site is removed if it does not answer the call, unless fewer than `min_sites` would remain.
         """
         client = self._client
         deadline = self._settings.deadline
@@ -40,7 +40,7 @@ class EvictionPolicy:
         stays = [(member, job.get_setback(member).times) for member in job.members]
         self._entered_at = {stay: self._entered_at.get(stay, client.clock) for stay in stays}
         interrupted = [member for member in job.list_absent() if client.get_heartbeat(member).status.is_interrupted]
-        if interrupted and len(job.members) - len(interrupted) >= self._settings.min_replicas:
+        if interrupted and len(job.members) - len(interrupted) >= self._settings.min_sites:
             client.post(Drop(attempt=job.attempt, sites=dict.fromkeys(interrupted, "its loop was interrupted")))
             return True
         # A site whose training hangs still sends heartbeats. Even without a deadline, it must go before the wait of
@@ -56,7 +56,7 @@ class EvictionPolicy:
                 client.post(Call(attempt=job.attempt, site=self._settings.site))
             slow = [member for member in slow if not self._may_answer(job, member, overdue, deadline)]
         # With too few sites, the job would only wait for the same ones to return.
-        if not slow or len(job.members) - len(slow) < self._settings.min_replicas:
+        if not slow or len(job.members) - len(slow) < self._settings.min_sites:
             return False
         client.post(Drop(attempt=job.attempt, sites=dict.fromkeys(slow, "it missed the deadline")))
         return True

@@ -292,7 +292,7 @@ class RoundProtocol:
         counted = len(present)
         if job.transfers:
             counted = len(job.members)
-        missing = max(0, self.settings.min_replicas - counted - len(job.early_finishers))
+        missing = max(0, self.settings.min_sites - counted - len(job.early_finishers))
         awaits_state = not missing and self.admission.awaits_newer_state(job, present)
         self.watcher.report_missing_sites(job, missing, awaits_state=awaits_state)
         return not (missing or awaits_state)
@@ -357,6 +357,3 @@ def _open_path(settings: SiteSettings, workers: Workers) -> tuple[BasePeers, Con
         client.close()
         raise
     return peers, partial(Connections, peers, workers)
-
-
-Lane = RoundProtocol  # deprecated

@@ -506,7 +506,3 @@ def _make_refusal(offer: str) -> CommunicationError:
         f"Another site has offered a training state that this site cannot accept: {offer}. Check that all sites run "
         "the same version of Anabranch, and that only your own machines can reach the coordinator."
     )
-
-
-Feed = StateSender  # deprecated
-Intake = StateReceiver  # deprecated

@@ -58,7 +58,6 @@ class JobClient(ABC):
         timeout: Seconds after which a silent process counts as failed.
         on_poll: Function that is called after each reading of the heartbeats, with the advance of `clock`.
         longest_pause: The longest time, in seconds, for which this process's threads did not run.
-        has_older_sites: Whether sites with an earlier version of the protocol have used the coordinator.
         problem: A phrase for why the last try to connect has failed, or "" if that is not known.
         slowdown: The factor by which an overloaded coordinator has asked for rarer heartbeats.
         least_beat_seconds: The shortest time between two heartbeats that the size of the job allows.
@@ -80,7 +79,6 @@ class JobClient(ABC):
         self.is_busy = False
         self.on_poll: Callable[[float], None] | None = None
         self.longest_pause = 0.0
-        self.has_older_sites = False
         self.problem = ""
         self._site = get_site(process)
         self._rank = get_rank(process)
@@ -190,8 +188,6 @@ class JobClient(ABC):
     def get_definition(self, digest: str) -> str | None:
         """Return the text of the `JobDefinition` with the ID `digest`, or None if it has not been read yet."""
         return self._job_definition.get(digest) or self._own_definition.get(digest)
-
-    get_shared_settings = get_definition  # deprecated
 
     def _list_watched(self, sites: list[str]) -> list[str]:
         others = sorted(process for process in self._also_watched if get_site(process) in sites)

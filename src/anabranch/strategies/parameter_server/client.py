@@ -168,7 +168,7 @@ class BaseClient(ABC):
             cuts, payload = self.encoder.encode_shard(x, piece, factors)
             self.pushed_bytes += payload.nbytes
             header = replace(template, piece=shard, version=version, taken=self._taken, cuts=len(cuts))
-            body = [(torch.cat([cut.to_tensor() for cut in cuts]), Tag.CUTS)] if cuts else []
+            body = [(torch.cat([cut.to_tensor() for cut in cuts]), Tag.PARALLELISMS)] if cuts else []
             body.append((payload, Tag.PAYLOAD))
             if shard == 0:
                 header = replace(header, examples=info.examples, loss=info.loss, waiting=info.waiting)

@@ -171,7 +171,7 @@ class ReceivedPush:
         slices: tuple[FactorSlice, ...] = ()
         if cuts:
             numbers = torch.zeros(cuts, len(FactorSlice.new_buffer()), dtype=torch.float64)
-            comm.recv(numbers.view(-1), source, Tag.CUTS)
+            comm.recv(numbers.view(-1), source, Tag.PARALLELISMS)
             slices = tuple(FactorSlice.from_tensor(row) for row in numbers)
             length = compute_message_size(slices, start, start + len(out), out.element_size())
             message = torch.empty(length, dtype=torch.uint8, device=out.device)
@@ -183,7 +183,7 @@ class ReceivedPush:
     def send(self, outbox: Outbox, to: int) -> None:
         """Forward the push to the rank `to` without decoding it."""
         if self.cuts:
-            outbox.send(torch.cat([cut.to_tensor() for cut in self.cuts]), to, Tag.CUTS)
+            outbox.send(torch.cat([cut.to_tensor() for cut in self.cuts]), to, Tag.PARALLELISMS)
         outbox.send(self.message, to, Tag.PAYLOAD)
 
     @property

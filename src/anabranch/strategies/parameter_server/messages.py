@@ -33,7 +33,7 @@ class Tag(IntEnum):
     BUFFERS = 105
     STATUS = 106
     DEAD = 107
-    CUTS = 108
+    PARALLELISMS = 108
     DONE = 109
     COPY = 110
     LEADER_STATE = 111

@@ -113,11 +113,13 @@ class Replica:
         await_end: Callable[[int], Request] | None = None,
     ) -> None:
         self.weights = task.objective.weights
-        self.labour = WorkerTotals()  # deprecated: use `totals`
+        self.totals = WorkerTotals()
         self.parameters = self.weights
         self._task, self._transport, self._comm, self._workers = task, way, comm, workers
         self._clock, self._overlap, self._adopt = comm.clock, overlap, adopt
-        self._factors = None if push == GRADIENTS else FactorCollector(task.objective, required=push == "vectors")
+        self._factors = (
+            None if push == GRADIENTS else FactorCollector(task.objective, required=push == "sufficient-factors")
+        )
         self._clip_norm = clip_norm
         self._incoming = torch.empty_like(self.weights)
         self._into, self._spare = self.weights, torch.empty_like(self.weights)
@@ -134,11 +136,6 @@ class Replica:
         self._passes: QuorumBatches | None = None
         if await_end:
             self._passes, self._budget = QuorumBatches(task, way, self._wait_for_epoch_end), math.inf
-
-    @property
-    def totals(self) -> WorkerTotals:
-        """The worker's example counts, communication volume and blocked time so far."""
-        return self.labour  # deprecated name of the attribute
 
     @property
     def epoch(self) -> int:
@@ -248,29 +245,21 @@ class Replica:
         if self._fetching is not None and self._fetching.done():
             self._complete_fetch()
 
-    def push(
-        self,
-        x: Tensor,
-        worth: float = 1.0,  # deprecated: use `step_scale`
-        *,
-        step_scale: float | None = None,
-    ) -> Tensor:
+    def push(self, x: Tensor, step_scale: float = 1.0) -> Tensor:
         """Push the update `x` to the parameter server, and return a zeroed buffer for the next update.
 
         `x` has shape [P].
 
         Args:
             x: Gradient, weight delta or weights, depending on `Plan.update`. The replica takes ownership of it.
-            worth: A deprecated name for `step_scale`.
             step_scale: Weight change per unit of `x`. For gradients under a learning-rate schedule, pass the current
                 learning rate, so that the compression residual is rescaled when it changes. Default: 1.
         """
-        scale = worth if step_scale is None else step_scale  # `worth` is deprecated
         self._wait(self._pushing)
         self.totals.pushes += 1
         self.totals.pushed += self._push_info.examples
         info = PushInfo(
-            self._push_info.examples, self._push_info.loss, self.totals.waiting - self._reported_waiting, scale
+            self._push_info.examples, self._push_info.loss, self.totals.waiting - self._reported_waiting, step_scale
         )
         self._pushing = self._transport.start_push(x, self._base, info, self._factors.take() if self._factors else ())
         self._push_info, self._reported_waiting = PushInfo(), self.totals.waiting

@@ -24,7 +24,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.strategies.parameter_server.transport import NumericRecord
 
-Push = Literal["gradients", "vectors", "auto"]
+Push = Literal["gradients", "sufficient-factors", "auto"]
 GRADIENTS: Push = "gradients"
 MULTIPLY_ADD_COST = (
     1 / 40
@@ -49,8 +49,8 @@ def check_push(push: Push, compress: str) -> None:
 def no_factors_error() -> UsageError:
     """Return the error for `--push sufficient-factors` on a model without a suitable fully connected layer."""
     return UsageError(
-        f"{flag('push', 'vectors')} requires a fully connected layer whose gradient is a single matmul, but this model "
-        f"has none (model-parallel layers do not qualify). Use {flag('push')} gradients."
+        f"{flag('push', 'sufficient-factors')} requires a fully connected layer whose gradient is a single matmul, but "
+        f"this model has none (model-parallel layers do not qualify). Use {flag('push')} gradients."
     )
 
 
@@ -105,15 +105,15 @@ def select_factors(
 
     They replace dense gradients, according to the push format.
 
-    "vectors" selects all factors, and "auto" selects the matrices for which `saves` returns True. `saves` receives all
-    factors of one matrix. There are several if gradients were accumulated.
+    "sufficient-factors" selects all factors, and "auto" selects the matrices for which `saves` returns True. `saves`
+    receives all factors of one matrix. There are several if gradients were accumulated.
     """
     if push == GRADIENTS:
         return []
     selected = []
     for _, group in groupby(sorted(factors, key=_get_start), key=_get_start):
         matrix_factors = list(group)
-        if push == "vectors" or saves(matrix_factors):
+        if push == "sufficient-factors" or saves(matrix_factors):
             selected += matrix_factors
     return selected
 

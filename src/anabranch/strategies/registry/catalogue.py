@@ -24,9 +24,9 @@ from anabranch.strategies.registry.declaration import (
     hosting_of,
     rule_of,
 )
-from anabranch.utils.fields import is_unset_switch, options_of, to_stored_options
+from anabranch.utils.fields import is_unset_switch, options_of
 from anabranch.utils.imports import ImportOption, import_callable, is_import_path, wrap_user_exception
-from anabranch.utils.option_names import STRATEGY_ALIASES, to_standard_value
+from anabranch.utils.option_names import STRATEGY_ALIASES
 
 UserStrategy = Strategy | type[Strategy]
 """A strategy object or class that a program passes in place of a name."""
@@ -85,8 +85,8 @@ _NAMED = ImportOption(
 )
 _SHARDED = (
     "Sharding happens inside each worker, and works with a strategy such as allreduce. To train, pass "
-    f"{flag('cut', 'fsdp')} and {flag('split', 8)}, or another number of processes. In your own loop, call fully_shard "
-    "before spread. To predict its time and memory, run `anabranch plan --zero 3`."
+    f"{flag('parallelism', 'fsdp')} and {flag('model_parallel', 8)}, or another number of processes. In your own loop, "
+    "call fully_shard before spread. To predict its time and memory, run `anabranch plan --zero 3`."
 )
 _NEAREST = {
     **dict.fromkeys(("fsdp", "fsdp2", "zero", "zero1", "zero2", "zero3", "deepspeed"), _SHARDED),
@@ -194,7 +194,7 @@ def strategy(name: str, rule: Rule, options: Mapping[str, Any]) -> Strategy:
     Raises:
         UsageError: The name is unknown, the strategy does not have an option, or a value is out of range.
     """
-    return make_strategy(name, rule, to_stored_options(options))
+    return make_strategy(name, rule, options)
 
 
 def make_strategy(
@@ -304,6 +304,6 @@ def unsupported_option(option: str, value: Any, name: str) -> UsageError:
     if isinstance(value, Hosting):
         setting = f"{flag('server')} {value}"
     else:
-        setting = flag(option) if isinstance(value, bool) else f"{flag(option)} {to_standard_value(option, value)}"
+        setting = flag(option) if isinstance(value, bool) else f"{flag(option)} {value}"
     alternative = f", or use a strategy that supports it: {supporting}" if supporting else ""
     return UsageError(f"{setting} cannot be combined with {flag('strategy')} {name}. Remove it{alternative}.")

@@ -10,20 +10,18 @@ import math
 import sys
 from collections.abc import Callable
 from dataclasses import MISSING, dataclass, fields, is_dataclass, replace
-from functools import wraps
 from numbers import Integral, Real
-from operator import attrgetter
 from types import SimpleNamespace
 from typing import Any, Literal, TypeVar, get_type_hints
 
 from anabranch.comm.compression import NONE
 from anabranch.comm.compression.codec import parse_powersgd_rank
 from anabranch.errors import UsageError, flag
+from anabranch.migrations.options import upgrade_strategy_fields
 from anabranch.optim import Rule
 from anabranch.strategies.base import Strategy
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.utils.fields import Option, options_of
-from anabranch.utils.option_names import STANDARD_NAMES, STANDARD_VALUES, to_stored_value
 from anabranch.utils.plain_values import register_default_values
 from anabranch.utils.type_hints import split_type
 
@@ -395,11 +393,9 @@ def declared(
             summary=summary,
             kind=kind,
         )
-        _accept_standard_names(kind)
+        kind.__setstate__ = _restore_fields  # type: ignore[attr-defined]
         if kind.__doc__:  # python -OO removes docstrings
-            attributes = "".join(
-                f"    {_get_standard_name(option)}: {_describe_option(option)}\n" for option in options_of(kind)
-            )
+            attributes = "".join(f"    {option.name}: {_describe_option(option)}\n" for option in options_of(kind))
             kind.__doc__ = f"{inspect.cleandoc(kind.__doc__)}\n\nAttributes:\n{attributes}"
         return kind
 
@@ -511,38 +507,13 @@ def hosting_of(strategy: Any) -> Hosting | None:
     return hosting if isinstance(hosting, Hosting) else None
 
 
-def _get_standard_name(declaration: Option) -> str:
-    return STANDARD_NAMES.get(declaration.flag or "", declaration.name)
-
-
-def _accept_standard_names(kind: Any) -> None:
-    """Make the strategy class `kind` accept aliases of its options, such as `client_fraction` for `take_part`.
-
-    This covers option names and values. The names also become attributes.
-
-    The fields keep their stored names, which pickles and saved estimators contain.
-    """
-    options = [option for option in options_of(kind) if option.flag in STANDARD_NAMES or option.flag in STANDARD_VALUES]
-    if not options:
-        return
-    init = kind.__init__
-
-    @wraps(init)
-    def init_with_standard_names(self: Any, *args: Any, **kwargs: Any) -> None:
-        for option in options:
-            # The standard name wins, because `dataclasses.replace` passes the previous value under the stored one.
-            if (name := _get_standard_name(option)) in kwargs or (name := option.name) in kwargs:
-                kwargs[option.name] = to_stored_value(option.flag or "", kwargs.pop(name))
-        init(self, *args, **kwargs)
-
-    kind.__init__ = init_with_standard_names
-    for option in options:
-        if option.flag in STANDARD_NAMES:
-            setattr(kind, _get_standard_name(option), property(attrgetter(option.name)))
+def _restore_fields(strategy: Any, state: dict[str, Any]) -> None:
+    """Fill a `strategy` that is being unpickled, as within an estimator."""
+    vars(strategy).update(upgrade_strategy_fields(state))
 
 
 def _skips_rounds(strategy: Any) -> bool:
-    fraction = getattr(strategy, "take_part", 1)
+    fraction = getattr(strategy, "client_fraction", 1)
     return isinstance(fraction, int | float) and fraction < 1  # a user's strategy may mean something else by the name
 
 

@@ -7,7 +7,7 @@ dict of keywords. The options and their types come from the fields that the stra
 import os
 import re
 import reprlib
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
@@ -31,10 +31,9 @@ from anabranch.strategies.registry.catalogue import (
     unsupported_option,
 )
 from anabranch.strategies.registry.declaration import FIELD_PREFIX, Capabilities, CustomField
-from anabranch.strategies.registry.field_names import report_yielded, select_yielding_flags
 from anabranch.utils.fields import Option
 from anabranch.utils.imports import is_import_path
-from anabranch.utils.option_names import to_standard_name, to_standard_value, to_stored_name, to_stored_value
+from anabranch.utils.option_names import resolve_alias
 from anabranch.utils.platforms import split_arguments
 from anabranch.utils.type_hints import split_type
 
@@ -60,9 +59,9 @@ class ParsedStrategy:
     """A strategy and its options, before it has optimizer settings.
 
     Attributes:
-        name: The stored name of the strategy, or a description of the class or object.
+        name: The name of the strategy, or a description of the class or object.
         user_strategy: The class or object, if one was passed in place of a name.
-        options: The strategy's own options that were set, by their stored names.
+        options: The strategy's own options that were set, by name.
         others: The command-line words of all other options. Each entry point decides which of them it allows.
         words: All options as they were written, with keywords in the form of flags.
         label: The name and the options as they were written.
@@ -85,7 +84,7 @@ class ParsedStrategy:
         if not self.others:
             return
         typed = self.others[0].partition("=")[0]
-        name = to_stored_name(typed.lstrip("-").replace("-", "_").removeprefix("no_"))
+        name = typed.lstrip("-").replace("-", "_").removeprefix("no_")
         if name in list_strategy_options() and name not in SERVER_OPTIONS:
             raise unsupported_option(name, True, self.name)
         known = [_to_flag(x) for x in _list_fields(self.capabilities) if not x.startswith(FIELD_PREFIX)]
@@ -116,8 +115,8 @@ def parse_strategy(
 
     Args:
         argument: The strategy in any form.
-        keywords: More options of the strategy, by their stored names. Its constructor gets their values unchanged.
-        reserved: The caller's own options. In a text, `field_names.py` decides between these and a user's fields.
+        keywords: More options of the strategy, by name. Its constructor gets their values unchanged.
+        reserved: The caller's own options. In a text, they win over a user's fields of the same name.
         parameters: The caller's own keywords, one of which an unknown keyword may have meant.
 
     Raises:
@@ -128,7 +127,7 @@ def parse_strategy(
     words: list[str] = []
     if isinstance(strategy, str):
         written, *words = _split_text(strategy)
-        name, user_strategy, capabilities = to_stored_value("strategy", written), None, find(written)
+        name, user_strategy, capabilities = resolve_alias("strategy", written), None, find(written)
     else:
         if not isinstance(strategy, type):
             check_is_strategy(strategy, type(strategy).__name__)
@@ -138,23 +137,22 @@ def parse_strategy(
         capabilities = inspect_strategy(kind if paired or keywords else strategy)
     fields, text = _list_fields(capabilities), " ".join([written, *words])
     unreserved = {key: x for key, x in fields.items() if not (key in reserved and x in capabilities.custom_fields)}
-    contested = [field for field in capabilities.custom_fields if field.flag in reserved]
     try:
-        options, others = _read_words(prefix_field_flags(words, contested, reserved), unreserved)
+        options, others = _read_words(words, unreserved)
     except UsageError as error:
         raise UsageError(f"Cannot parse the strategy '{text}'. {error.marked}") from None
     added: list[tuple[str, Any]] = []
     for keyword, value in paired.items():
-        key = _find_option(keyword, fields)
+        key = keyword if keyword in fields else None
         if value is None and not (key and fields[key] in capabilities.custom_fields and None in fields[key].members):
             continue
         words += to_option_arguments(keyword, value)
         if key is None:
             others += to_option_arguments(keyword, value)
         else:
-            added.append((key, fields[key].convert(to_stored_value(key, value), key)))
+            added.append((key, fields[key].convert(value, key)))
     for key in sorted((keywords or {}).keys() - fields.keys() - capabilities.takes.keys()):
-        raise _make_keyword_error(name, to_standard_name(key), fields, parameters)
+        raise _make_keyword_error(name, key, fields, parameters)
     for key, value in (*added, *(keywords or {}).items()):
         if key in options:
             raise UsageError(f"{flag(key)} is set both as an argument and in '{text}'. Remove one of them.")
@@ -192,48 +190,11 @@ def check_strategy_form(argument: object) -> None:
 
 def _make_keyword_error(name: str, keyword: str, fields: Collection[str], parameters: Collection[str]) -> UsageError:
     """Return the error for a `keyword` that is none of the `fields` of the strategy `name`, nor of the `parameters`."""
-    known = [to_standard_name(x) for x in fields if not x.startswith(FIELD_PREFIX)]
+    known = [x for x in fields if not x.startswith(FIELD_PREFIX)]
     closest = find_closest_name(keyword, [*known, *parameters], cutoff=0.7)
     if closest in parameters:
         return UsageError(f"There is no argument {keyword}. Did you mean {closest}?")
     return UsageError(f"Strategy {name} has no option {keyword}. Its options are: {', '.join(known) or 'none'}.")
-
-
-def prefix_field_flags(words: Sequence[str], fields: Iterable[CustomField], reported: Collection[str]) -> list[str]:
-    """Return the command-line `words` with the prefix --strategy- on each flag that yields to one of the `fields`.
-
-    The flags among `reported` get a notice.
-    """
-    passed = {word[2:].partition("=")[0].replace("-", "_") for word in words if word.startswith("--")}
-    unset = {
-        name: field
-        for name, field in select_yielding_flags(fields).items()
-        if not passed & {FIELD_PREFIX + name, f"no_{FIELD_PREFIX}{name}"}
-    }
-    prefixed = list(words)
-    for index, word in enumerate(words):
-        typed, equals, attached = word.partition("=")
-        spelled = typed[2:].replace("-", "_") if typed.startswith("--") else ""
-        name = spelled if spelled in unset else spelled.removeprefix("no_")
-        if name not in unset:
-            continue
-        members = unset[name].members
-        texts = [attached] if equals else words[index + 1 : index + 2]
-        is_switch = set(members) - {None} == {bool} and not equals
-        if is_switch or (name == spelled and texts and _is_value(texts[0], name, members)):
-            negation = spelled.removesuffix(name)
-            prefixed[index] = f"--{negation}{FIELD_PREFIX}{name}".replace("_", "-") + equals + attached
-            if name in reported:
-                report_yielded(name, is_flag=True)
-    return prefixed
-
-
-def _is_value(text: str, name: str, members: Sequence[Any]) -> bool:
-    try:
-        _read_value(text, name, members)
-    except UsageError:
-        return False
-    return not text.startswith("--")
 
 
 def split_keywords(argument: Any) -> tuple[Any, Mapping[str, Any]]:
@@ -317,7 +278,7 @@ def list_strategy_options() -> dict[str, tuple[Any, ...]]:
 
 
 def _list_fields(capabilities: Capabilities) -> dict[str, CustomField]:
-    """Return the declaration of each option of a strategy, by every stored name that sets it."""
+    """Return the declaration of each option of a strategy, by every name that sets it."""
     built_in = {
         name: CustomField(Option(name=name), name, members, required=False)
         for name, members in list_strategy_options().items()
@@ -338,14 +299,8 @@ def _split_text(text: str) -> list[str]:
     return words
 
 
-def _find_option(spelled: str, fields: Collection[str]) -> str | None:
-    """Return the stored name of the option among `fields` that is `spelled` with a standard or an older name."""
-    stored = to_stored_name(spelled)
-    return spelled if spelled in fields else stored if stored in fields and stored in list_strategy_options() else None
-
-
 def _to_flag(name: str) -> str:
-    return f"--{to_standard_name(name).replace('_', '-')}"
+    return f"--{name.replace('_', '-')}"
 
 
 def _group_words(words: Sequence[str]) -> Iterator[list[str]]:
@@ -364,8 +319,8 @@ def _read_words(words: Sequence[str], fields: Mapping[str, CustomField]) -> tupl
             raise UsageError(f"Unexpected argument '{first}'. Write options as in 'diloco --every 4'.")
         typed, equals, attached = first.partition("=")
         spelled, texts = typed.removeprefix("--").replace("-", "_"), ([attached] if equals else []) + following
-        name = _find_option(spelled, fields) or _find_option(spelled.removeprefix("no_"), fields)
-        is_negated = _find_option(spelled, fields) is None
+        name = next((x for x in (spelled, spelled.removeprefix("no_")) if x in fields), None)
+        is_negated = spelled not in fields
         is_switch = name is not None and set(fields[name].members) - {None} == {bool}
         if name is None or (is_negated and not is_switch):
             others += [first, *following]
@@ -377,7 +332,7 @@ def _read_words(words: Sequence[str], fields: Mapping[str, CustomField]) -> tupl
         elif is_switch and (is_negated or texts[0] not in _SWITCH_VALUES or not (can_be_unset or None in members)):
             raise UsageError(f"{typed} takes no value. Remove '{texts[0]}'.")
         elif not texts:
-            raise UsageError(f"{typed} needs a value. {_describe_values(name, members)}".strip())
+            raise UsageError(f"{typed} needs a value. {_describe_values(members)}".strip())
         elif len(texts) > 1:
             raise UsageError(f"Unexpected argument '{texts[1]}'. {typed} takes one value.")
         elif texts[0] == "None" and can_be_unset and not (None in members and fields[name].option.default is not None):
@@ -390,19 +345,18 @@ def _read_words(words: Sequence[str], fields: Mapping[str, CustomField]) -> tupl
 def _read_value(text: str, name: str, members: Sequence[Any]) -> Any:
     if text == "None" and None in members:
         return None
-    stored = to_stored_value(name, text)
     for member in members:
         if member in (int, float, str):
             with suppress(ValueError):
-                return member(stored)
+                return member(text)
         for literal in (True, False) if member is bool else (member,):
-            if stored == str(literal):
+            if text == str(literal):
                 return literal
-    raise UsageError(f"Invalid value '{text}' for {_to_flag(name)}. {_describe_values(name, members)}")
+    raise UsageError(f"Invalid value '{text}' for {_to_flag(name)}. {_describe_values(members)}")
 
 
-def _describe_values(name: str, members: Sequence[Any]) -> str:
-    choices = [str(to_standard_value(name, member)) for member in members if isinstance(member, str | int)]
+def _describe_values(members: Sequence[Any]) -> str:
+    choices = [str(member) for member in members if isinstance(member, str | int)]
     if number := "a number" if float in members else "an integer" if int in members else "":
         return f"Pass {' or '.join([number, *choices])}."
     return f"Choose one of: {', '.join(choices)}." if choices else ""

@@ -9,7 +9,6 @@ import torch
 from anabranch.comm.base import Communicator, get_untimed
 from anabranch.errors import UsageError
 from anabranch.strategies.runtime.evaluation_weights import swap_weights
-from anabranch.strategies.runtime.monitor import get_hook
 from anabranch.strategies.runtime.stopping import ErrorMeasure
 from anabranch.strategies.runtime.task_parts import TaskInterface, TaskParts
 
@@ -87,7 +86,7 @@ class EpochEvaluation:
         ):
             measured, loss = self._reduce(comm, may_stop=may_stop)
             requests = Requests(parts.monitor.stop_signal(), parts.monitor.checkpoint_due())
-            get_hook(parts.monitor, "on_epoch_sync")(comm)
+            parts.monitor.on_epoch_sync(comm)
             examples = int(loss.terms)
             error = self._compute_error(measured, loss, epoch)
             with parts.edits.sharing(comm) if self._shares_edits else nullcontext():
@@ -159,7 +158,7 @@ class EpochEvaluation:
 
     def _use_evaluation_weights(self, comm: Communicator) -> AbstractContextManager[None]:
         """Return a context in which the model has the weights from `Task.evaluate_with`, if anything looks at them."""
-        is_needed = self._measure or self._shares_edits or get_hook(self._parts.monitor, "is_evaluating")()
+        is_needed = self._measure or self._shares_edits or self._parts.monitor.is_evaluating()
         get_weights = self._parts.find_evaluation_weights()
         if get_weights is None or not is_needed:
             return nullcontext()

@@ -61,6 +61,3 @@ def swap_weights(w: Tensor, other: Tensor) -> Iterator[None]:
         yield
     finally:
         w.copy_(original)
-
-
-lent = swap_weights  # deprecated

@@ -5,15 +5,13 @@ Every rank has a monitor, and its methods may be collective. To observe a run, w
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.strategies.runtime.task_state import Scope
 from anabranch.types import Batch, Step
-
-_OLD_HOOK_NAMES = {"on_epoch_sync": "meet", "is_evaluating": "judges"}  # deprecated
 
 
 @dataclass(frozen=True)
@@ -89,8 +87,6 @@ class Throughput:
             return None
         return self.waiting / (self.working + self.waiting)
 
-    share = waiting_fraction  # deprecated
-
 
 @dataclass(frozen=True)
 class TaskState:
@@ -162,29 +158,6 @@ class Monitor(Protocol):
     def save(self, state: TaskState, comm: Communicator) -> None:
         """Write a checkpoint. All ranks of `comm` call this together."""
         ...
-
-    if not TYPE_CHECKING:  # An implementation does not need the old names.
-
-        def meet(self, comm: Communicator) -> None:  # deprecated
-            """Call `on_epoch_sync`. This name is deprecated."""
-            self.on_epoch_sync(comm)
-
-        def judges(self) -> bool:  # deprecated
-            """Return whether `on_epoch` evaluates the model. This is a deprecated alias of `is_evaluating`."""
-            return self.is_evaluating()
-
-
-def get_hook(monitor: Monitor, name: str) -> Callable[..., Any]:
-    """Return the hook method `name` of `monitor`, also if the monitor implements it under its deprecated name."""
-    old_name = _OLD_HOOK_NAMES[name]
-    for namespace in (getattr(monitor, "__dict__", {}), *map(vars, type(monitor).__mro__)):
-        if name in namespace or old_name in namespace:
-            is_current = name in namespace
-            break
-    else:  # a proxy with `__getattr__`
-        is_current = not hasattr(monitor, old_name)
-    hook: Callable[..., Any] = getattr(monitor, name if is_current else old_name)
-    return hook
 
 
 class Journal(Monitor, Protocol):
@@ -331,14 +304,3 @@ class NullJournal:
 
     def take_over(self) -> None:
         """Make this rank responsible for logging and displaying the run."""
-
-    def meet(self, comm: Communicator) -> None:  # deprecated
-        """Call `on_epoch_sync`. This name is deprecated."""
-        self.on_epoch_sync(comm)
-
-    def judges(self) -> bool:  # deprecated
-        """Call `is_evaluating`. This name is deprecated."""
-        return self.is_evaluating()
-
-
-Silent = NullJournal  # deprecated

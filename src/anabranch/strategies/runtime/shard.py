@@ -21,7 +21,6 @@ from anabranch.data.wrapped_rows import (
 )
 from anabranch.errors import UsageError, flag
 from anabranch.types import Batch
-from anabranch.utils.deprecation import with_deprecated_names
 from anabranch.utils.notices import notice
 from anabranch.utils.plain_values import to_plain
 
@@ -84,7 +83,6 @@ class StepMap:
         return divmod(steps + self.offset, self.epoch_steps)
 
 
-@with_deprecated_names()
 @dataclass(frozen=True)
 class Shard:
     """One rank's share of the training examples, which it serves in batches.
@@ -326,11 +324,7 @@ class Shard:
             positions = torch.arange(start, min(start + size, len(self)), device="cpu")
             yield self.source.take(self.members[positions], dtype or self.dtype)
 
-    adopting = redistribute  # deprecated
-    at = with_servers  # deprecated
-    of = for_rank  # deprecated
-    own = from_local_data  # deprecated
-    taken = batch_at  # deprecated
+    of = for_rank  # The manual uses both names.
 
 
 def find_stream_position(shard: Shard, epoch: int, done: int) -> int:

@@ -50,7 +50,6 @@ from anabranch.strategies.runtime.task_state import (
 )
 from anabranch.types import Batch, Step
 from anabranch.utils.copy_on_write import get_writable_address
-from anabranch.utils.deprecation import with_deprecated_names
 
 if TYPE_CHECKING:
     from anabranch.strategies.runtime.epoch_loop import EpochLoop
@@ -59,7 +58,6 @@ if TYPE_CHECKING:
 _PERMUTATION_SEED = int.from_bytes(b"workers")
 
 
-@with_deprecated_names(tell="report_throughput", succeed="load_failover_state")
 class Task:
     """Everything that a strategy needs on one rank to train a model: the loss, the batches and when to stop.
 
@@ -578,26 +576,6 @@ class Task:
         else:
             message += f". To fix this, {DivergedError.remedy}, or check the data for extreme values"
         return DivergedError(f"{message}. Earlier checkpoints are kept.")
-
-    def tell(self, each: Sequence[Throughput], staleness: float | None) -> None:  # deprecated
-        """Call `report_throughput`. This name is deprecated."""
-        Task.report_throughput(self, each, staleness)
-
-    def succeed(self, account: dict[str, Any]) -> None:  # deprecated
-        """Call `load_failover_state`. This name is deprecated."""
-        Task.load_failover_state(self, account)
-
-    account = failover_state  # deprecated
-    at_own_pace = mark_asynchronous  # deprecated
-    judged_by = evaluate_with  # deprecated
-    kept = restored_tensors  # deprecated
-    lead = take_over  # deprecated
-    note = log_metrics  # deprecated
-    one_pass = iter_pass  # deprecated
-    report = report_traffic  # deprecated
-    shuffled = random_permutation  # deprecated
-    signal = stop_signal  # deprecated
-    tally = record_step  # deprecated
 
 
 def get_roles(task: Task) -> TensorRoles:

@@ -52,8 +52,8 @@ class FactorMean:
     Args:
         comm: Communicator of the workers.
         objective: This rank's objective.
-        push: "vectors" sends all matrices as factors, and "auto" only those for which this takes fewer bytes. The
-            choice is made at the first gradient.
+        push: "sufficient-factors" sends all matrices as factors, and "auto" only those for which this takes fewer
+            bytes. The choice is made at the first gradient.
     """
 
     def __init__(self, comm: Communicator, objective: Objective, push: Push) -> None:
@@ -90,7 +90,7 @@ class FactorMean:
         if len(local):
             self._comm.allgather(local, gathered)
         offsets = set.intersection(*(set(map(int, row.tolist())) for row in gathered.chunk(self._comm.size))) - {-1}
-        if self._push == "vectors" and not offsets:
+        if self._push == "sufficient-factors" and not offsets:
             raise no_factors_error()
         return sorted(offsets)
 
@@ -230,8 +230,8 @@ def check_not_model_parallel(comm: Communicator, feature: str) -> None:
         )
     if getattr(comm, "over_parts", None):
         raise UsageError(
-            f"{flag('split')} cannot be combined with {feature}, which needs the full model on each rank. Remove "
-            f"{flag('split')}."
+            f"{flag('model_parallel')} cannot be combined with {feature}, which needs the full model on each rank. "
+            f"Remove {flag('model_parallel')}."
         )
 
 

@@ -8,9 +8,9 @@
 `state.json` has these entries:
 
     format     1: between epochs. 2: within an epoch. 3 adds "omitted". 4 adds "replicated" and "sharding".
-               5 adds "plan", "generation" and the tensor `DATA_ORDER`. Only a run whose plan has changed has it.
-               6 adds the tensors "unfinished …". Only a checkpoint from within a round or an evaluation has it.
-               7 adds the tensors "… zeros" of `utils/zeros.py`. Only a checkpoint that leaves zeros out has it.
+               5 adds "plan", "generation" and the tensor `DATA_ORDER`.
+               6 adds the tensors "unfinished …" of a round or an evaluation.
+               7 adds the tensors "… zeros" of `utils/zeros.py`.
     ranks      Number of workers that saved their state.
     files      SHA-256 of each file.
     progress   See `Progress`.
@@ -44,10 +44,7 @@ from anabranch.utils.formatting import format_name_list
 from anabranch.utils.platforms import delete_tree, rename, sync_folder
 
 CHECKPOINTS_KEPT = 2  # Keep the newest checkpoint, and the previous one in case the newest is damaged.
-FORMAT = 4
-CHANGED_FORMAT = 5
-UNFINISHED_FORMAT = 6
-TRIMMED_FORMAT = 7
+FORMAT = 7
 DATA_ORDER = "data order"
 """The tensor [1, N, 3] in a task's state that lists the changes of its batch size and order, if it has any."""
 DAMAGED_SUFFIX = ".damaged"
@@ -198,7 +195,7 @@ def delete_checkpoint(checkpoint: Path) -> None:
 def annotate(checkpoint: Path, **entries: object) -> None:
     """Add the `entries` "plan", "generation" or "job" to the `state.json` of `checkpoint`."""
     content = {"replicated": {}} | read_state(checkpoint) | entries
-    write_json(checkpoint / "state.json", content | {"format": max(content["format"], CHANGED_FORMAT)})
+    write_json(checkpoint / "state.json", content | {"format": FORMAT})
 
 
 def is_kept(checkpoint: Path) -> bool:
@@ -260,10 +257,10 @@ def read_state(folder: Path) -> dict[str, Any]:
     path = folder / "state.json"
     try:
         content: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
-        if content["format"] not in range(1, TRIMMED_FORMAT + 1):
+        if content["format"] not in range(1, FORMAT + 1):
             raise CheckpointError(
                 f"Checkpoint {folder} has format {content['format']}, but this version reads only formats 1 to "
-                f"{TRIMMED_FORMAT}. Resume with the version of Anabranch that wrote it."
+                f"{FORMAT}. Resume with the version of Anabranch that wrote it."
             )
         Progress(**content["progress"])
         dict(content["files"]), int(content["ranks"]), dict(content.get("omitted", {}))

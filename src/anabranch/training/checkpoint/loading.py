@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from anabranch.comm.tensors import broadcast_text
 from anabranch.errors import CheckpointError
+from anabranch.migrations.checkpoints import add_loss_parameters
 from anabranch.models.frozen import compute_digest
 from anabranch.models.state import ENCODED
 from anabranch.strategies import TaskState
@@ -17,6 +18,7 @@ from anabranch.training.checkpoint.format import MODEL_FILE, Progress, get_rank_
 from anabranch.training.checkpoint.shards import RowOffsets, Sharding, reshard
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.utils.copy_on_write import get_address
+from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 from anabranch.utils.tensorfile import read_tensor_file
 from anabranch.utils.zeros import restore_zeros
@@ -31,7 +33,7 @@ class Checkpoint:
         was_sharded: Whether workers that were sharded with FSDP wrote it. It then has no frozen parameters.
         plan: The settings under which it was written, if the run's have changed since.
         generation: The least generation with which a site continues from it.
-        job: A site's record of its job. It is empty in a checkpoint of release 0.4 or earlier.
+        job: A site's record of its job. It is empty before format 6.
     """
 
     number: int
@@ -165,6 +167,9 @@ def complete_model(
     is_leader: bool,
 ) -> Checkpoint:
     """Return `checkpoint` with an entry for each tensor of the newly built `model`, and raise if they do not match."""
+    if completed := add_loss_parameters(checkpoint.model, model):
+        notice("The run has not trained the parameters of its loss so far. It does from now on, with a new optimizer.")
+        checkpoint = replace(checkpoint, model=completed, state=replace(checkpoint.state, tensors={}))
     saved, omitted = checkpoint.model, checkpoint.omitted
     if sharding:
         for name, digest in sharding.frozen.items():

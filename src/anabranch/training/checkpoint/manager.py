@@ -20,16 +20,11 @@ from anabranch.errors import StorageError
 from anabranch.models.frozen import compute_digest
 from anabranch.strategies import TaskState
 from anabranch.strategies.runtime.roles import may_have_placeholders
-from anabranch.strategies.runtime.task_state import UNFINISHED
 from anabranch.training.checkpoint.format import (
-    CHANGED_FORMAT,
     CHECKPOINTS_KEPT,
-    DATA_ORDER,
     FORMAT,
     MODEL_FILE,
     TIME_LIMIT,
-    TRIMMED_FORMAT,
-    UNFINISHED_FORMAT,
     Progress,
     get_newest_number,
     get_rank_file,
@@ -40,7 +35,7 @@ from anabranch.training.checkpoint.shards import Sharding
 from anabranch.training.checkpoint.writer import Write, remove_partial_checkpoints, wait_for_writes
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.files import get_free_bytes
-from anabranch.utils.formatting import format_memory_size
+from anabranch.utils.formatting import format_bytes
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 from anabranch.utils.tensorfile import write_tensors
@@ -185,14 +180,12 @@ class CheckpointManager:
         self.finish(may_fail=self._is_site)
         writers = _Writers(comm, self._sharding.comm if self._sharding else None)
         tensors = trim_zeros(state.tensors, filter(may_have_placeholders, state.tensors))
-        is_trimmed = len(tensors) > len(state.tensors)
         state = replace(state, tensors=tensors)
         # A label cannot know of user code that writes to its weights, so a copy is dropped only if it is equal.
         labeled = [name for name in state.tensors if state.scopes.get(name) == "replicated"] if comm.size > 1 else []
         record = {
             "wait": wait,
             "is_last": is_last,
-            "is_trimmed": is_trimmed,
             "digests": {name: compute_digest(state.tensors[name]) for name in labeled},
         }
         plan = writers.decide(record, lambda records: self._plan(records, writers.parts_per_worker))
@@ -207,12 +200,6 @@ class CheckpointManager:
             write.content = self._describe(progress, comm.size, plan["replicated"])
             if self.keeps_step(state.steps):
                 write.content["kept"] = True
-            if DATA_ORDER in state.tensors:
-                write.content["format"] = CHANGED_FORMAT
-            if any(name.startswith(UNFINISHED) for name in state.tensors):
-                write.content["format"] = UNFINISHED_FORMAT
-            if plan["is_trimmed"]:
-                write.content["format"] = TRIMMED_FORMAT
         self._in_flight = write, writers
         if plan["wait"]:
             write.run(files)
@@ -267,7 +254,7 @@ class CheckpointManager:
             first = records[rank % parts]["digests"]
             if names := [name for name, digest in record["digests"].items() if first.get(name) == digest]:
                 replicated[get_rank_file(rank)] = names
-        flags = {name: any(each[name] for each in records) for name in ("wait", "is_last", "is_trimmed")}
+        flags = {name: any(each[name] for each in records) for name in ("wait", "is_last")}
         return {"number": self._number + 1, "replicated": replicated, **flags}
 
     def _select_model_tensors(self, folder: RunDirectory) -> dict[str, Tensor]:
@@ -315,10 +302,10 @@ def _report_large_size(checkpoint: Path) -> bool:
     """Log how much disk space the run's checkpoints take if `checkpoint` is large, and return whether it is."""
     size = sum(file.stat().st_size for file in checkpoint.iterdir())
     if size >= LARGE_CHECKPOINT_BYTES:
-        peak = format_memory_size((CHECKPOINTS_KEPT + 1) * size)
-        free = format_memory_size(get_free_bytes(checkpoint))
+        peak = format_bytes((CHECKPOINTS_KEPT + 1) * size)
+        free = format_bytes(get_free_bytes(checkpoint))
         logger.info(
-            f"A checkpoint takes {format_memory_size(size)}. The last {CHECKPOINTS_KEPT} are kept while the next is "
+            f"A checkpoint takes {format_bytes(size)}. The last {CHECKPOINTS_KEPT} are kept while the next is "
             f"written, so they need up to {peak} ({free} free). "
             "After the run, `anabranch runs --clean` frees the space."
         )

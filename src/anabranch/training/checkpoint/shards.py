@@ -232,5 +232,5 @@ class _Resharder:
     def _error(self, name: str, reason: str) -> CheckpointError:
         return CheckpointError(
             f"The checkpoint cannot be resharded from {self._old.parts} to {self._new.parts} processes per worker: its "
-            f"tensor '{name}' {reason}. Resume with {flag('split')} {self._old.parts}."
+            f"tensor '{name}' {reason}. Resume with {flag('model_parallel')} {self._old.parts}."
         )

@@ -10,11 +10,10 @@ from functools import reduce
 from itertools import pairwise
 from operator import or_
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar, get_args, get_type_hints
+from typing import Annotated, Any, Literal, TypeVar, get_type_hints
 
 import tyro
 
-from anabranch.data import Rules
 from anabranch.data.sources import SOURCES
 from anabranch.errors import AnabranchError, UsageError, flag, unknown_name
 from anabranch.strategies.registry.catalogue import UserStrategy, find, inspect_strategy
@@ -23,7 +22,6 @@ from anabranch.strategies.registry.parser import (
     SERVER_OPTIONS,
     ParsedStrategy,
     parse_strategy,
-    prefix_field_flags,
     to_option_arguments,
 )
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
@@ -47,7 +45,7 @@ from anabranch.utils.command_options import CommandOption, Word, check_arguments
 from anabranch.utils.files import check_local_path
 from anabranch.utils.imports import is_import_path
 from anabranch.utils.notices import notice
-from anabranch.utils.option_names import standardize_arguments, to_standard_name, to_stored_name
+from anabranch.utils.option_names import resolve_aliases
 from anabranch.utils.type_hints import split_type
 
 
@@ -148,7 +146,7 @@ _FLAG_HINTS = {
 _STRATEGY_FIRST_FLAGS = frozenset({"bandwidth", "latency"})  # Users' strategies had these before clusters did.
 _RESERVED_FLAGS = (
     frozenset(
-        {*GROUP_OF, *map(to_standard_name, GROUP_OF), "help", "lr", "nodes"}
+        {*GROUP_OF, "help", "lr", "nodes"}
         | {f.name for kind in (TrainArguments, SimulateArguments) for f in dataclasses.fields(kind)}
     )
     - _STRATEGY_FIRST_FLAGS
@@ -183,9 +181,8 @@ def parse(
     owners: list[str | UserStrategy] = [*strategies, *([strategy_class] if strategy_class else [])]
     fields = {name: field for each in owners for name, field in _name_fields(each).items()}
     flags = {name: field for name, field in fields.items() if name not in GROUP_OF and name not in taken}
-    prefixed = [field for name, field in flags.items() if name != field.flag]
-    arguments = standardize_arguments(prefix_field_flags(arguments, prefixed, TRAINING_FLAGS))
-    # An earlier release stored a field under another name, if the option of that name did not exist yet.
+    arguments = resolve_aliases(arguments)
+    # A run has stored a field under another name, if the option of that name did not exist then.
     spellings = {old: name for name, field in fields.items() for old in (field.flag, FIELD_PREFIX + field.flag)}
     names = {old: name for old, name in spellings.items() if old not in flags}
     defaults = dataclasses.replace(defaults, parallel=defaults.parallel.rename_custom_options(names))
@@ -221,12 +218,11 @@ def _expand_strategy(arguments: Sequence[str]) -> list[str]:
         parsed = parse_strategy(text)
         parsed.reject_others()
         expanded.append(prefix + parsed.name)
-        standard = standardize_arguments(arguments)
-        passed = {x[2:].partition("=")[0].replace("-", "_") for x in standard if x.startswith("--")}
+        passed = {x[2:].partition("=")[0].replace("-", "_") for x in arguments if x.startswith("--")}
         for name, value in to_run_options(parsed).items():
-            if passed & {to_standard_name(name), f"no_{name}"}:
+            if passed & {name, f"no_{name}"}:
                 raise UsageError(f"{flag(name)} is set both as an argument and in '{text}'. Remove one of them.")
-            expanded += to_option_arguments(to_standard_name(name), value)
+            expanded += to_option_arguments(name, value)
     return expanded
 
 
@@ -249,8 +245,7 @@ def find_custom_flags(strategy: str | UserStrategy) -> dict[str, CustomField]:
     """Return the fields of `strategy` that get a flag of their own, by the name of that flag.
 
     A field shares the flag of a built-in strategy, such as --every, if that flag accepts all of its values. If its name
-    is taken in any other way, its flag gets a prefix, as in --strategy-momentum. `prefix_field_flags` adds that
-    prefix for the user if the name's option yields to the field.
+    is taken in any other way, its flag gets a prefix, as in --strategy-momentum.
     """
     return {name: field for name, field in _name_fields(strategy).items() if name not in GROUP_OF}
 
@@ -313,7 +308,6 @@ def _declare_flag(name: str, field: CustomField) -> tuple[str, Any, Any]:
     sentences.append(f"sets the field {option.name}" if name != field.flag else "")
     default = "" if option.default_text == "None" else f"(default: {option.default_text})"
     argument = tyro.conf.arg(
-        name=to_standard_name(name),
         help=" ".join(f"{text[0].upper()}{text[1:].removesuffix('.')}." for text in sentences if text),
         metavar=None if is_switch else option.metavar or "|".join(words).replace("BOOL", "True|False"),
         help_behavior_hint="(required)" if field.required else default,
@@ -349,9 +343,9 @@ def _check_custom_options(config: Config, strategies: Sequence[str], passed: set
                 continue  # A built-in strategy's flag also sets the field of its name.
             elif field.required:
                 raise UsageError(f"The field '{field.option.name}' of {strategy} has no default. Add {flag(name)}.")
-            elif name != field.flag and passed & {(spelled := to_standard_name(field.flag)), f"no_{spelled}"}:
+            elif name != field.flag and passed & {field.flag, f"no_{field.flag}"}:
                 notice(
-                    f"--{spelled.replace('_', '-')} is an option of Anabranch, and does not set the field "
+                    f"--{field.flag.replace('_', '-')} is an option of Anabranch, and does not set the field "
                     f"'{field.option.name}' of {strategy}. For that, use --{name.replace('_', '-')}."
                 )
 
@@ -382,9 +376,9 @@ def _add_data_flag(arguments: list[str], words: Sequence[Word], command: str) ->
 
 
 def list_flags(arguments: Sequence[str]) -> set[str]:
-    """Return the stored names of the options in the command-line `arguments`."""
-    words = [word for word in _expand_strategy(standardize_arguments(arguments)) if word.startswith("--")]
-    return {to_stored_name(word[2:].partition("=")[0].replace("-", "_").removeprefix("no_")) for word in words}
+    """Return the names of the options in the command-line `arguments`."""
+    words = [word for word in _expand_strategy(arguments) if word.startswith("--")]
+    return {word[2:].partition("=")[0].replace("-", "_").removeprefix("no_") for word in words}
 
 
 def list_named_options(arguments: Sequence[str], options: Arguments) -> set[str]:
@@ -414,7 +408,7 @@ def _load_defaults(arguments: Sequence[str], base: Config) -> Config:
     It is `base`, updated with the model's defaults and then with --init-from, --resume, --preset and --config.
     """
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
-    for name in ("--resume", "--init-from", "--preset", "--config", "--model", "--target", "--rules"):
+    for name in ("--resume", "--init-from", "--preset", "--config", "--model", "--target"):
         parser.add_argument(name, type=lambda text: None if text == NONE_TEXT else text)  # as the full parser does
     try:
         known, _ = parser.parse_known_args(list(arguments))
@@ -428,8 +422,7 @@ def _load_defaults(arguments: Sequence[str], base: Config) -> Config:
             )
     base = base.with_options(model="mlp") if known.target else base
     sources = _apply_config_sources(known, base)
-    rules = next((number for number in get_args(Rules) if str(number) == known.rules), sources.run.rules)
-    defaults = with_model_defaults(base.with_options(rules=rules), known.model or sources.model.model, known.target)
+    defaults = with_model_defaults(base, known.model or sources.model.model, known.target)
     return _apply_config_sources(known, defaults)
 
 

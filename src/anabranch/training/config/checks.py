@@ -6,7 +6,7 @@ from anabranch.errors import UsageError, flag
 from anabranch.job.shared_settings import check_suits_sites, describe_strategy, with_period
 from anabranch.models.compiling import check_compiler
 from anabranch.models.parallel.layout import UNIT_ALIGNMENT
-from anabranch.models.parallel.plan import Cut
+from anabranch.models.parallel.plan import Parallelism
 from anabranch.objectives import check_penalty
 from anabranch.optim import DEFAULT_RULE
 from anabranch.optim.settings import ADAMS, DECAYING
@@ -27,7 +27,6 @@ from anabranch.training.config.schema import OPTION_DECLARATIONS, Config, Traini
 from anabranch.training.config.tables import with_model_defaults
 from anabranch.utils.files import check_local_path
 from anabranch.utils.notices import notice
-from anabranch.utils.option_names import to_standard_value
 
 Need = Literal[
     "dbn",
@@ -43,7 +42,7 @@ Need = Literal[
     "optimizer",
     "parameter server",
     "no parts",
-    "split",
+    "model_parallel",
     "unsharded layers",
     "synchronous",
     "steps",
@@ -71,7 +70,7 @@ def check_before_launch(config: Config) -> None:
     _check_join(config)
     _check_data_servers(config)
     _check_needs(config, "parameter server", "steps")
-    if config.parallel.cut == "fsdp":
+    if config.parallel.parallelism == "fsdp":
         _check_fsdp(config)
     _check_muon(config)
     _check_compile(config)
@@ -105,7 +104,9 @@ def check_resolved_config(config: Config, strategy: Strategy) -> None:
     _check_compile(config)
     if config.parallel.join is not None:
         describe_strategy(with_period(strategy, 1) if config.model.description.kind == "dbn" else strategy, "join")
-    if config.parallel.cut == "fsdp":  # The backend and the number of processes may not have been known at the launch.
+    if (
+        config.parallel.parallelism == "fsdp"
+    ):  # The backend and the number of processes may not have been known at the launch.
         _check_fsdp(config)
         _check_runs_on_shards(config, strategy)
     if config.model.description.kind != "dbn":
@@ -154,8 +155,8 @@ def check_minimums(config: Config) -> None:
 
 
 def get_model_defaults(config: Config) -> Config:
-    """Return the default options for the model, the target and the version of the rules of `config`."""
-    return with_model_defaults(Config().with_options(rules=config.run.rules), config.model.model, config.data.target)
+    """Return the default options for the model and the target of `config`."""
+    return with_model_defaults(Config(), config.model.model, config.data.target)
 
 
 def _check_needs(config: Config, *needs: Need, asynchronous: bool = False) -> None:
@@ -174,10 +175,7 @@ def _check_needs(config: Config, *needs: Need, asynchronous: bool = False) -> No
             for name, option in OPTION_DECLARATIONS.items()
             if need in option.needs and config[name] != defaults[name]
         ]
-        changed_flags = [
-            flag(name) if config[name] is True else f"{flag(name)} {to_standard_value(name, config[name])}"
-            for name in changed
-        ]
+        changed_flags = [flag(name) if config[name] is True else f"{flag(name)} {config[name]}" for name in changed]
         if changed_flags and (message := _unmet_need_message(config, need, changed_flags, asynchronous=asynchronous)):
             raise UsageError(message)
 
@@ -227,8 +225,8 @@ def _unmet_need_message(config: Config, need: Need, options: list[str], *, async
                 f"{first_option} cannot be combined with {strategy_flag}, which divides the network itself "
                 f"according to {flag('parts')}. Remove {first_option}."
             )
-        case "split" if config.parallel.split == 1 and config.parallel.cut != "fsdp":
-            return f"{first_option} requires model parallelism. Add {flag('split')} 2."
+        case "model_parallel" if config.parallel.model_parallel == 1 and config.parallel.parallelism != "fsdp":
+            return f"{first_option} requires model parallelism. Add {flag('model_parallel')} 2."
         case "unsharded layers" if config.layout.span > 1:
             return format_unused("layers that are not sharded across ranks")
         case "steps" if is_dbn:
@@ -302,26 +300,26 @@ def _check_model_parallelism(config: Config) -> None:
     """Reject options that conflict with dividing the network between ranks."""
     if config.layout.parts is not None:
         _check_parts(config, config.layout.parts)
-    if config.parallel.split != 1 or config.parallel.cut == "fsdp":
+    if config.parallel.model_parallel != 1 or config.parallel.parallelism == "fsdp":
         _check_parallelism(config)
     if config.parallel.recompute and config.model.description.kind == "dbn":
         raise UsageError(f"{flag('recompute')} does not apply to a DBN, whose layers are pretrained singly. Remove it.")
     if config.layout.span > 1:
-        _check_ranks(config, config.layout.span, "split" if config.layout.parts is None else "parts")
+        _check_ranks(config, config.layout.span, "model_parallel" if config.layout.parts is None else "parts")
 
 
 def _check_parallelism(config: Config) -> None:
     """Reject a `--parallelism` that conflicts with the model or with the pipeline options."""
     parallel = config.parallel
-    if parallel.cut != "layers" and parallel.microbatches > 1:
+    if parallel.parallelism != "pipeline" and parallel.microbatches > 1:
         raise UsageError(
             f"{flag('microbatches')} {parallel.microbatches} requires pipeline parallelism. "
-            f"Add {flag('cut', 'layers')}, or remove {flag('microbatches')}."
+            f"Add {flag('parallelism', 'pipeline')}, or remove {flag('microbatches')}."
         )
-    if parallel.cut != "fsdp":
-        check_recomputing(parallel.cut, parallel.microbatches, recompute=parallel.recompute)
-    if config.model.description.kind == "dbn" and parallel.cut != "units":
-        raise UsageError(f"A DBN supports only tensor parallelism. Remove {flag('cut', parallel.cut)}.")
+    if parallel.parallelism != "fsdp":
+        check_recomputing(parallel.parallelism, parallel.microbatches, recompute=parallel.recompute)
+    if config.model.description.kind == "dbn" and parallel.parallelism != "tensor":
+        raise UsageError(f"A DBN supports only tensor parallelism. Remove {flag('parallelism', parallel.parallelism)}.")
 
 
 def _check_muon(config: Config) -> None:
@@ -333,7 +331,7 @@ def _check_muon(config: Config) -> None:
     conflicts = {
         "a DBN": config.model.description.kind == "dbn",
         f"{flag('strategy')} {parallel.strategy}": has_other_steps,
-        flag("cut", parallel.cut): parallel.split != 1 and parallel.cut != "fsdp",
+        flag("parallelism", parallel.parallelism): parallel.model_parallel != 1 and parallel.parallelism != "fsdp",
     }
     if conflict := next((name for name, applies in conflicts.items() if applies), None):
         raise UsageError(
@@ -345,7 +343,9 @@ def _check_muon(config: Config) -> None:
 def _check_compile(config: Config) -> None:
     if not config.parallel.compile:
         return
-    if config.model.description.is_built_in or (config.parallel.split != 1 and config.parallel.cut != "fsdp"):
+    if config.model.description.is_built_in or (
+        config.parallel.model_parallel != 1 and config.parallel.parallelism != "fsdp"
+    ):
         raise UsageError(
             f"{flag('compile')} applies only to a language model or a custom module, which only FSDP may shard. "
             "Remove it."
@@ -379,13 +379,15 @@ def find_split_conflict(config: Config) -> str:
             f"{flag('penalty')} is divided by the size of a local batch, which {split} changes. Use "
             f"{flag('weight_decay')} instead."
         )
-    unsuited: dict[str, object] = {"push": "gradients", "take_part": 1}  # each with the one value that suits
+    unsuited: dict[str, object] = {"push": "gradients", "client_fraction": 1}  # each with the one value that suits
     if parallel.strategy == "allreduce":
         unsuited["overlap"] = False
     if parallel.join is None:
         if others := [each.name for each in config.all_capabilities if each.name not in _SPLITTING_STRATEGIES]:
             return f"Workers can use {split} only with allreduce or averaging, and not with {others[0]}."
-        unsuited |= {name: Config()[name] for name in ("split", "data_servers", "deal", "finetune_workers")}
+        unsuited |= {
+            name: Config()[name] for name in ("model_parallel", "data_servers", "partition", "finetune_workers")
+        }
     if names := [name for name, value in unsuited.items() if config[name] and config[name] != value]:
         return f"{split} cannot be combined with {flag(names[0])}. Remove one of them."
     return ""
@@ -411,7 +413,7 @@ def _check_site(config: Config) -> None:
     parallel, join = config.parallel, flag("join")
     if parallel.join is None:
         _check_split_batches(config)
-        if unused := [name for name in ("site", "token_file", "min_replicas", "deadline") if config[name] is not None]:
+        if unused := [name for name in ("site", "token_file", "min_sites", "deadline") if config[name] is not None]:
             raise UsageError(f"{flag(unused[0])} has no effect without {join}. Pass both or neither.")
         return
     if is_relay_address(parallel.join):
@@ -419,7 +421,7 @@ def _check_site(config: Config) -> None:
     else:
         Coordinator.find(parallel.join)
         check_no_token(token_file=parallel.token_file)
-    check_site_options(parallel.site, parallel.min_replicas, parallel.deadline, parallel.start_sites)
+    check_site_options(parallel.site, parallel.min_sites, parallel.deadline, parallel.start_sites)
     if parallel.site is None:
         raise UsageError(f"{join} needs a name for this site, which selects its data. Add {flag('site')}.")
     parse_site_part(parallel.site)
@@ -429,17 +431,18 @@ def _check_site(config: Config) -> None:
     if parallel.workers > 1:
         raise UsageError(
             f"A site is one worker, but this one has {parallel.workers}. To divide its work among "
-            f"{parallel.workers} processes, use {flag('cut', 'fsdp')} and {flag('split')} {parallel.workers} instead."
+            f"{parallel.workers} processes, use {flag('parallelism', 'fsdp')} and {flag('model_parallel')} "
+            f"{parallel.workers} instead."
         )
     training = config.training
     conflicts = {  # Each site would take these decisions on its own.
         flag("survive"): parallel.survive,
-        flag("cut", parallel.cut): parallel.split != 1 and parallel.cut != "fsdp",
+        flag("parallelism", parallel.parallelism): parallel.model_parallel != 1 and parallel.parallelism != "fsdp",
         flag("allreduce", "native"): parallel.allreduce == "native",
         flag("data_servers"): parallel.data_servers,
         flag("keep", "best"): training.keep == "best",
         flag("max_seconds"): config.run.max_seconds is not None,
-        "simulated workers": parallel.world == "simulated",
+        "simulated workers": parallel.backend == "simulated",
     }
     if conflict := next((name for name, applies in conflicts.items() if applies), None):
         raise UsageError(f"{join} cannot be combined with {conflict}. Remove one of them.")
@@ -447,11 +450,11 @@ def _check_site(config: Config) -> None:
 
 def _check_fsdp(config: Config) -> None:
     """Reject a strategy or a way of running that FSDP does not support."""
-    parallel, capabilities, fsdp = config.parallel, config.capabilities(), flag("cut", "fsdp")
+    parallel, capabilities, fsdp = config.parallel, config.capabilities(), flag("parallelism", "fsdp")
     if not trains_by_steps(capabilities) or capabilities.parts is not None:
         raise UsageError(
             f"{fsdp} requires workers that take their steps together, which those of {flag('strategy')} "
-            f"{parallel.strategy} do not. Use a strategy such as allreduce or diloco, or another {flag('cut')}."
+            f"{parallel.strategy} do not. Use a strategy such as allreduce or diloco, or another {flag('parallelism')}."
         )
     if config.layout.span > 1 and parallel.survive:
         raise UsageError(f"{fsdp} cannot be combined with {flag('survive')}. Remove one of them.")
@@ -465,10 +468,10 @@ def _check_fsdp(config: Config) -> None:
 def _check_runs_on_shards(config: Config, strategy: Strategy) -> None:
     """Reject a strategy that needs the full model, also where FSDP is only simulated. The real run would fail."""
     feature = capabilities_of(strategy).exchange.find_full_model_feature(config.layout.workers)
-    if config.parallel.split != 1 and feature:
+    if config.parallel.model_parallel != 1 and feature:
         raise UsageError(
-            f"{flag('cut', 'fsdp')} cannot be combined with {feature}, which needs the full model on "
-            f"each rank. Choose another, or remove {flag('cut')} and {flag('split')}."
+            f"{flag('parallelism', 'fsdp')} cannot be combined with {feature}, which needs the full model on "
+            f"each rank. Choose another, or remove {flag('parallelism')} and {flag('model_parallel')}."
         )
 
 
@@ -497,12 +500,12 @@ def _check_ranks(config: Config, ranks: int, option: str) -> None:
         )
 
 
-def check_recomputing(cut: Cut, microbatches: int, *, recompute: bool) -> None:
+def check_recomputing(parallelism: Parallelism, microbatches: int, *, recompute: bool) -> None:
     """Reject `--recompute` without a pipeline of microbatches, where it would save no memory."""
-    if recompute and (cut != "layers" or microbatches == 1):
+    if recompute and (parallelism != "pipeline" or microbatches == 1):
         raise UsageError(
             f"{flag('recompute')} saves no memory with this kind of model parallelism. Add "
-            f"{flag('cut', 'layers')} and {flag('microbatches')} 8, or remove {flag('recompute')}."
+            f"{flag('parallelism', 'pipeline')} and {flag('microbatches')} 8, or remove {flag('recompute')}."
         )
 
 

@@ -43,7 +43,6 @@ starts. `benchmarks/README.md` reports the errors that they reach.
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
-from anabranch.data.config import CURRENT, Behavior
 from anabranch.optim import RuleName
 from anabranch.optim.settings import ADAMS
 from anabranch.strategies.registry.declaration import SIGNED_RULE, Capabilities
@@ -272,13 +271,13 @@ class RBMHeuristics(Heuristics):
         return max(super().choose_batch_size(), min_chains)
 
 
-def default_batch_size(examples: int, workers: int, behavior: Behavior = CURRENT) -> int:
+def default_batch_size(examples: int, workers: int) -> int:
     """Return the default per-worker batch size for synchronous training with `workers` workers.
 
     The batch size is 100. For small datasets, the global batch is 1/64 of the examples but at least 20, or 1/8 of the
-    examples if there are fewer than 160. Without `behavior.minimum_batch`, it is 1/64 however small the dataset is.
+    examples if there are fewer than 160.
     """
-    return _batch_for_shard(examples // workers, MIN_BATCH // workers if behavior.minimum_batch else 0)
+    return _batch_for_shard(examples // workers, MIN_BATCH // workers)
 
 
 def _batch_for_shard(shard_size: int, minimum: int) -> int:

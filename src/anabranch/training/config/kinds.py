@@ -17,8 +17,8 @@ _JOB = {
     "optimizer": "optimizer learning_rate momentum early_momentum early_epochs clip_norm decay weight_decay beta2 "
     "muon_momentum",
     "schedule": "schedule warm_up warm_up_steps",
-    "training": "strategy min_replicas penalty seed split_batches keeps_exact order_site",
-    "strategy": "every compress overlap balance push take_part proximal weight_by_examples outer_learning_rate "
+    "training": "strategy min_sites penalty seed split_batches keeps_exact order_site",
+    "strategy": "every compress overlap balance push client_fraction proximal weight_by_examples outer_learning_rate "
     "outer_momentum fragments delay mixing carry",
     "stopping": "stop tolerance patience",
     "layers": "units groups initial_std weight_cost pretraining corruption gibbs_steps persistent temperatures centred "
@@ -31,14 +31,14 @@ _JOB = {
     "copy_cap copy_steps copy_stride copy_groups grace merge neighbours local_momentum sign_weight_decay chunk "
     "frequencies custom_options",
 }
-_SITE = {
-    "data": "data labels target ignore categorical numeric class_weight sample_weight subsample deal dirichlet_prior "
-    "header token_dtype test_data test_fraction validation_fraction augment order_seed rules",
+SITE_TOPICS = {
+    "data": "data labels target ignore categorical numeric class_weight sample_weight subsample partition "
+    "dirichlet_prior header token_dtype test_data test_fraction validation_fraction augment order_seed holdout reader",
     "weights": "init_from mlp_start",
-    "batch": "batch_size accumulate finetune_batch_size microbatch_size unused_accumulate steps",
-    "device": "device dtype products threads offload recompute compile",
-    "processes": "workers world processes survive allreduce split cut microbatches server shards reassign copies "
-    "data_servers finetune_workers",
+    "batch": "batch_size accumulate finetune_batch_size microbatch_size unused_accumulate defaults",
+    "device": "device dtype matmul threads offload recompute compile",
+    "processes": "workers backend processes survive allreduce model_parallel parallelism microbatches server shards "
+    "reassign copies data_servers finetune_workers",
     "connection": "join token_file site start_sites deadline",
     "output": "out eval_every test_each_epoch max_seconds track checkpoint_seconds keep_every backup tensorboard "
     "verbose",
@@ -46,7 +46,6 @@ _SITE = {
 
 JOB_TOPICS = {topic: tuple(names.split()) for topic, names in _JOB.items()}
 JOB_OPTIONS = tuple(name for names in JOB_TOPICS.values() for name in names)
-SITE_OPTIONS = tuple(name for names in _SITE.values() for name in names.split())
 
 PUBLISHED_OPTIONS = tuple(name for name in JOB_OPTIONS if name not in (*JOB_TOPICS["unused"], "classes"))
 """The options that a definition may have. The classes are in its preparation, which the status does not show."""
@@ -58,7 +57,7 @@ SPLIT_OPTIONS = (*BATCH_OPTIONS, "finetune_batch_size")
 """Those that belong to a job which splits its batches."""
 
 
-HOLDOUT_OPTIONS = ("test_fraction", "validation_fraction", "rules")
+HOLDOUT_OPTIONS = ("test_fraction", "validation_fraction", "holdout")
 """The site's options that decide its test set. It takes the first site's, unless it has been given its own."""
 
 

@@ -55,9 +55,6 @@ class SpecifiedSizes:
         return ",".join(f"{name}={size}" for name, size in self.specified.items())
 
 
-TransformerSizes = SpecifiedSizes  # deprecated
-
-
 @dataclass(frozen=True)
 class ModelDescription:
     """The parsed value of the `--model` option.

@@ -8,14 +8,14 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, fields, make_dataclass, replace
 from functools import reduce
 from operator import or_
-from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, Literal, get_type_hints
 
 import tyro
 
-from anabranch.comm.launchers import World
+from anabranch.comm.launchers import BackendName
 from anabranch.comm.native import AllreduceMode
 from anabranch.errors import UsageError, flag
-from anabranch.models.parallel.plan import Cut
+from anabranch.models.parallel.plan import Parallelism
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.parameter_server.partition import Placing
 from anabranch.strategies.registry.catalogue import CATALOGUE, find
@@ -24,20 +24,8 @@ from anabranch.strategies.registry.parser import choose_hosting, needs_server_ra
 from anabranch.utils.fields import DefaultStr, Option, is_unset_switch, option, options_of
 from anabranch.utils.launch_info import SINGLE_PROCESS_BACKENDS
 from anabranch.utils.option_names import (
-    STANDARD_NAMES,
-    STANDARD_VALUES,
     STRATEGY_ALIASES,
-    to_standard_name,
-    to_standard_value,
 )
-
-CutArgument = Annotated[
-    Cut, tyro.conf.arg(name="parallelism", metavar="{tensor,pipeline,hybrid}", help_behavior_hint="(default: tensor)")
-]
-_ParallelismArgument = Annotated[
-    Literal[Cut, "fsdp"],
-    tyro.conf.arg(name="parallelism", metavar="{tensor,pipeline,hybrid,fsdp}", help_behavior_hint="(default: tensor)"),
-]
 
 _METAVARS: dict[Any, str] = {int | None: "INT", float | None: "FLOAT", str | None: "STR"}
 _STRATEGY_HELP = (
@@ -73,11 +61,7 @@ def _make_field(flag: str, declared: Mapping[str, tuple[Option, Any]]) -> tuple[
     metavar = next(
         (declaration.metavar for declaration in options.values() if declaration.metavar), _METAVARS.get(kind)
     )
-    if flag in STANDARD_VALUES:
-        metavar = f"{{{','.join(to_standard_value(flag, value) for value in get_args(types[0]))}}}"
-    if flag in STANDARD_NAMES:
-        help_text += f" Alias: --{flag.replace('_', '-')}."
-    argument = tyro.conf.arg(name=to_standard_name(flag), help=help_text, metavar=metavar)
+    argument = tyro.conf.arg(help=help_text, metavar=metavar)
     return flag, Annotated[kind, argument], field(default=None)
 
 
@@ -93,9 +77,7 @@ def flag_help(options: Mapping[str, Option]) -> str:
         group = {name: declaration for name, declaration in options.items() if declaration.help == description}
         names_by_default: dict[str, list[str]] = {}
         for name, declaration in group.items():
-            names_by_default.setdefault(to_standard_value(str(declaration.flag), declaration.default_text), []).append(
-                name
-            )
+            names_by_default.setdefault(declaration.default_text, []).append(name)
         # The most common default comes last and without names, if more than two strategies have it.
         common = max(names_by_default, key=lambda text: len(names_by_default[text]))
         is_shared = len(names_by_default) == 1 or len(names_by_default[common]) > 2
@@ -190,14 +172,13 @@ else:
 
 @dataclass(frozen=True)
 class _Processes:
-    world: Annotated[World, tyro.conf.arg(name="backend")] = option("auto", resumable=True)
+    backend: BackendName = option("auto", resumable=True)
     """How the workers run and communicate: simulated in one process, or on MPI or torch.distributed.
     single: one worker in one process.
     simulated: all workers in this process, in simulated time.
     mpi: separate processes that use MPI.
     torch (or gloo): separate processes that use torch.distributed (Gloo, on CPUs).
-    auto: mpi under mpirun or srun, torch under torchrun, otherwise single for one worker and simulated for more.
-    Alias: --world."""
+    auto: mpi under mpirun or srun, torch under torchrun, otherwise single for one worker and simulated for more."""
     processes: Annotated[int | None, tyro.conf.arg(metavar="INT")] = option(None, least=1, resumable=True)
     """Number of processes that the workers are multiplexed on, each with one thread unless --threads is set.
     It does not affect the result of a synchronous strategy, and may change on --resume.
@@ -216,11 +197,8 @@ class _Processes:
     """Name of this site, for --join. It selects the order in which the site reads its data. Default: the token's.
     A name K/N, such as 0/3, reads only part K of N parts, so that sites with the same data repeat no example.
     A name K-L/N, such as 0-1/3, reads the parts K to L."""
-    min_replicas: Annotated[int | None, tyro.conf.arg(name="min_sites", metavar="N")] = option(
-        None, least=1, resumable=True
-    )
-    """Number of sites below which the job saves and waits, for --join. Default: 1. Direct allreduce takes no more.
-    Alias: --min-replicas."""
+    min_sites: Annotated[int | None, tyro.conf.arg(metavar="N")] = option(None, least=1, resumable=True)
+    """Number of sites below which the job saves and waits, for --join. Default: 1. Direct allreduce takes no more."""
     start_sites: Annotated[int | None, tyro.conf.arg(metavar="N")] = option(None, least=1, resumable=True)
     """Number of sites for which the job waits at its start, for --join. It then continues with --min-sites."""
     split_batches: bool | None = None
@@ -244,20 +222,19 @@ class _Processes:
         None, least=1, reason="a process needs at least one thread", local=True
     )
     """Number of threads per process. Default: the machine's cores divided among the processes."""
-    split: Annotated[int | Literal["auto"], tyro.conf.arg(name="model_parallel", metavar="RANKS|auto")] = option(
+    model_parallel: Annotated[int | Literal["auto"], tyro.conf.arg(metavar="RANKS|auto")] = option(
         1, needs=["no parts"], least=1, timing=True
     )
     """Number of ranks that each worker's model is sharded across, if it is too large or slow for one process.
     auto: find the fastest plan on --cluster for --workers processes with --batch-size examples each.
-    This sets --workers, --parallelism and --microbatches, and keeps the global batch size. Alias: --split."""
-    cut: _ParallelismArgument = option("units", needs=["no parts", "split"], timing=True)
+    This sets --workers, --parallelism and --microbatches, and keeps the global batch size."""
+    parallelism: Literal[Parallelism, "fsdp"] = option("tensor", needs=["no parts", "model_parallel"], timing=True)
     """How --model-parallel shards the model.
     tensor: within every layer; convolutional and locally connected layers by image region.
     pipeline: into stages of consecutive layers (see --microbatches).
     hybrid: convolutional layers by examples, fully connected layers by units (Krizhevsky 2014).
-    fsdp: each process holds a part of every parameter and takes a part of the batch, as with torch's FSDP.
-    Alias: --cut, with the values units, layers and examples."""
-    microbatches: int = option(1, needs=["no parts", "split"], least=1, timing=True)
+    fsdp: each process holds a part of every parameter and takes a part of the batch, as with torch's FSDP."""
+    microbatches: int = option(1, needs=["no parts", "model_parallel"], least=1, timing=True)
     """Number of microbatches per minibatch, for --parallelism pipeline."""
     recompute: bool = option(False, needs=["no parts"], timing=True)
     """Recompute activations in the backward pass instead of storing them, to save memory."""
@@ -268,14 +245,14 @@ class _Processes:
     def model_parallel_size(self) -> int:
         """The number of ranks across which each worker's model is sharded.
 
-        The `split` option must already be resolved from "auto".
+        The `model_parallel` option must already be resolved from "auto".
         """
-        if self.split == "auto":
+        if self.model_parallel == "auto":
             raise UsageError(
-                f"{flag('split')} auto is only supported by `anabranch train` and `anabranch simulate`. Pass a number "
-                "of ranks."
+                f"{flag('model_parallel')} auto is only supported by `anabranch train` and `anabranch simulate`. Pass "
+                "a number of ranks."
             )
-        return self.split
+        return self.model_parallel
 
 
 @dataclass(frozen=True)
@@ -358,7 +335,7 @@ class RankLayout:
         strategy_options, copies = options.explicit_strategy_options(), options.copies
         parts = next((strategy_options.get("parts", entry.parts) for entry in entries if entry.parts is not None), None)
         span = parts or options.model_parallel_size
-        if options.cut == "fsdp" and options.world in SINGLE_PROCESS_BACKENDS:
+        if options.parallelism == "fsdp" and options.backend in SINGLE_PROCESS_BACKENDS:
             span = parts or 1  # Sharding changes only the rounding, and saves no memory within one process.
         default_per_replica = max(entry.defaults.get("workers_per_replica", 1) for entry in entries)
         per_replica = strategy_options.get("workers_per_replica", default_per_replica)
@@ -401,13 +378,13 @@ class RankLayout:
         server_ranks = self.servers * self.span + self.data_servers
         if (started - server_ranks) % self.span:
             raise UsageError(
-                f"{flag('split')} {self.span} needs {self.span} ranks per worker, but {started} ranks were started. "
-                f"Start {-(-started // self.span) * self.span} ranks."
+                f"{flag('model_parallel')} {self.span} needs {self.span} ranks per worker, but {started} ranks were "
+                f"started. Start {-(-started // self.span) * self.span} ranks."
             )
         if self.workers != 1 and self.ranks != started:
             other_options = f" and {flag('server')} ranks:{self.servers}" if self.servers else ""
             other_options += f" and {flag('data_servers')} {self.data_servers}" if self.data_servers else ""
-            other_options += f" and {flag('split')} {self.span}" if self.span > 1 else ""
+            other_options += f" and {flag('model_parallel')} {self.span}" if self.span > 1 else ""
             raise UsageError(
                 f"{started} ranks were started, but a run with {flag('workers')} {self.workers}{other_options} needs "
                 f"{self.ranks}. Remove {flag('workers')}, or start {self.ranks} ranks."

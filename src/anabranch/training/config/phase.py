@@ -9,7 +9,6 @@ from dataclasses import dataclass, fields, replace
 from math import inf
 from typing import Any, TypeVar
 
-from anabranch.data.config import CURRENT, Behavior
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.optim import WEIGHT_DECAY, Decay, Rule, RuleName, Schedule
 from anabranch.optim.settings import BETA_2, MUON_MOMENTUM
@@ -89,9 +88,7 @@ class PhaseOptions:
             clip_norm=heuristics.choose_clip_norm(batch) if self.clip_norm is None else self.clip_norm,
         )
 
-    def with_fixed_defaults(
-        self, strategy: Capabilities, workers: int, examples: int, behavior: Behavior = CURRENT
-    ) -> "PhaseOptions":
+    def with_fixed_defaults(self, strategy: Capabilities, workers: int, examples: int) -> "PhaseOptions":
         """Return a copy with simple defaults for an unset momentum and batch size, without using the heuristics.
 
         These are the defaults of `--defaults plain`. The early momentum is at most the later one, so that `--momentum
@@ -101,7 +98,7 @@ class PhaseOptions:
         momentum = default_momentum if self.momentum is None else self.momentum
         early = _resolve_early_momentum(self.early_momentum, momentum)
         batch_divisor = 1 if strategy.minimises else workers  # Such strategies split each batch themselves.
-        batch = default_batch_size(examples, batch_divisor, behavior) if self.batch_size is None else self.batch_size
+        batch = default_batch_size(examples, batch_divisor) if self.batch_size is None else self.batch_size
         return replace(self, momentum=momentum, early_momentum=early, batch_size=batch)
 
     @property

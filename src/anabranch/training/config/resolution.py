@@ -52,7 +52,7 @@ def resolve_strategy(config: Config, examples: int) -> Config:
     `examples` is the number of training examples over all workers.
     """
     parallel, training, model = config.parallel, config.training, config.model.description
-    if not (isinstance(parallel.strategy, DefaultStr) and config.run.behavior.allreduce_in_short_runs):
+    if not isinstance(parallel.strategy, DefaultStr):
         return config
     config = config.with_options(strategy=str(parallel.strategy))
     if not 1 < parallel.workers <= examples or parallel.join is not None or model.kind == "dbn":
@@ -97,7 +97,7 @@ def resolve_defaults(
     """
     if layerwise is None:
         layerwise = config.model.description.kind == "dbn"
-    if config.data.deal.startswith("dirichlet") and config.parallel.dirichlet_prior is None:
+    if config.data.partition.startswith("dirichlet") and config.parallel.dirichlet_prior is None:
         config = config.with_options(dirichlet_prior="frequencies")  # Stored, because runs without it load as uniform.
     workers = config.parallel.batches_per_step
     if config.training.batch_size is None and (limit := config.model.description.max_default_batch):
@@ -105,7 +105,7 @@ def resolve_defaults(
     labeled = examples - unlabeled
     if (site := config.parallel.site) is not None:  # The defaults should suit the job, not its one site.
         _, parts = parse_site_part(site) or (0, 1)
-        workers = parts if parts > 1 else config.parallel.min_replicas or 1
+        workers = parts if parts > 1 else config.parallel.min_sites or 1
         if config.parallel.split_batches:  # The job has the recipe of its first site alone.
             workers = 1
             config = config.with_options(order_site=config.parallel.order_site or site)
@@ -133,7 +133,7 @@ def resolve_defaults(
         model = config.model.description
         sigmoid = model.has_activation_option and config.model.activation == "sigmoid"
         small = not model.is_built_in and parameters is not None and parameters < SMALL_MODULE
-        has_target = bool(config.data.target) and config.run.behavior.typed_columns
+        has_target = bool(config.data.target)
         is_table_mlp = has_target and not sigmoid and model.sizes[1:-1] == TABLE_MLP_SIZES
         is_regression = config.model.outputs == "linear"
         # Filters see small patches of an image, so the offset of the full input does not matter to them.
@@ -170,7 +170,7 @@ def _resolve_training(config: Config, heuristics: Heuristics) -> TrainingOptions
     if _uses_heuristics(config, phase):
         return phase.with_heuristic_defaults(heuristics).apply_to(config.training)
     arguments = config.capabilities(), heuristics.workers, heuristics.examples
-    return phase.with_fixed_defaults(*arguments, config.run.behavior).apply_to(config.training)
+    return phase.with_fixed_defaults(*arguments).apply_to(config.training)
 
 
 def _resolve_initial_std(config: Config, heuristics: Heuristics) -> ModelOptions:
@@ -205,7 +205,7 @@ def _resolve_finetuning(
     phase = PhaseOptions.of(config.finetuning)
     strategy = config.capabilities(config.finetuning_strategy)
     if not (layerwise and _uses_heuristics(config, phase)):
-        return phase.with_fixed_defaults(strategy, workers, examples, config.run.behavior).apply_to(config.finetuning)
+        return phase.with_fixed_defaults(strategy, workers, examples).apply_to(config.finetuning)
     heuristics = Heuristics(strategy, workers, examples, pretrained=True)
     if few and not heuristics.learns_slowly and isinstance(phase.learning_rate, DefaultFloat):
         phase = replace(phase, learning_rate=DefaultFloat(SHORT_RUN_FINETUNE_RATE))
@@ -288,7 +288,5 @@ def _uses_heuristics(config: Config, phase: PhaseOptions) -> bool:
 
     `phase` holds the options of either training or fine-tuning.
     """
-    steps = config.training.steps
-    if not config.run.behavior.suited_steps:
-        return False
-    return steps == "suited" or (steps == "auto" and isinstance(phase.learning_rate, DefaultFloat))
+    mode = config.training.defaults
+    return mode == "suited" or (mode == "auto" and isinstance(phase.learning_rate, DefaultFloat))

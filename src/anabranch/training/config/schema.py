@@ -8,18 +8,17 @@ from typing import Annotated, Any, Literal, Self
 import torch
 import tyro
 
-from anabranch.comm.launchers import World as World
-from anabranch.data import CURRENT_RULES, Rules, Scale
+from anabranch.data import Scale
 from anabranch.data.augmentation.description import Augmentation
-from anabranch.data.config import Behavior, LogTarget
+from anabranch.data.config import Holdout, LogTarget
 from anabranch.data.formats.catalogue import DEFAULT_DATASET
 from anabranch.data.formats.content import Header
 from anabranch.data.formats.token_files import TokenDtype
 from anabranch.data.labels import Problem
-from anabranch.data.legacy.rules import translate_rules
 from anabranch.data.scaling import Binary
 from anabranch.errors import flag
-from anabranch.models import Activation, Start, VisibleUnits
+from anabranch.migrations.data import find_upgrade
+from anabranch.models import Activation, VisibleUnits, WeightInit
 from anabranch.objectives import Outputs
 from anabranch.objectives.base import Precision
 from anabranch.objectives.numerics import Numerics
@@ -53,6 +52,10 @@ With --defaults plain it is 0 for {format_momentum_free_strategies()}, as in the
 def get_epoch_limit(epochs: int, max_steps: int | None) -> int | None:
     """Return `epochs`, or None if it is only a default and `max_steps` replaces it."""
     return None if max_steps is not None and isinstance(epochs, DefaultInt) else epochs
+
+
+STORED_FACTS = ("holdout", "reader")
+"""The options that a run gets from a stored one, and that the help does not show."""
 
 
 @dataclass(frozen=True)
@@ -91,12 +94,11 @@ class DataOptions:
     subsample: Annotated[float | None, tyro.conf.arg(metavar="FRACTION")] = None
     """Train on this fraction of the examples, for a quick trial.
     In `anabranch train`, --sample is an alias unless the strategy has its own --sample option."""
-    deal: Annotated[str, tyro.conf.arg(name="partition", metavar="HOW")] = "shuffled"
+    partition: Annotated[str, tyro.conf.arg(metavar="HOW")] = "shuffled"
     """How to partition the training set among the workers.
     shuffled: at random (IID).
     sorted, sorted:K: sort by class and give each worker K contiguous blocks, as in federated learning.
-    dirichlet:ALPHA: draw random class proportions for each worker; a smaller ALPHA makes them more uneven.
-    Alias: --deal."""
+    dirichlet:ALPHA: draw random class proportions for each worker; a smaller ALPHA makes them more uneven."""
     header: Annotated[Header | None, tyro.conf.arg(metavar="{yes,no}")] = None
     """Whether a text table starts with a row of column names. Default: detected."""
     token_dtype: Annotated[TokenDtype | None, tyro.conf.arg(metavar="TYPE")] = None
@@ -130,6 +132,10 @@ class DataOptions:
     Pass a preset (digits, photos) or comma-separated transforms.
     Maximum change in either direction: rotate=15 (degrees), scale=0.12, shear=0.2 (fractions), shift=2 (pixels).
     Others: elastic=34:4 (alpha:sigma), flip (horizontal), crop=4 (pixels). See docs/reference/data.md."""
+    holdout: Holdout = "content"
+    """How the test rows of a table are chosen. A stored run keeps its way, and passes it on with its weights."""
+    reader: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
+    """The reader of the data that a migration has given to a stored run."""
 
     @property
     def listed_classes(self) -> int | list[str] | None:
@@ -177,7 +183,7 @@ class ModelOptions:
     For a DBN that trains for few steps, the default is raised to 0.1 or 0.3."""
     activation: Activation = option("relu", needs=["activation"])
     """Activation function of an MLP or a CNN."""
-    mlp_start: Start = option("fan-in", needs=["mlp"])
+    mlp_start: WeightInit = option("fan-in", needs=["mlp"])
     """Uniform weight initialization of an MLP.
     fan-in: within ±1/sqrt(inputs).
     glorot: within ±sqrt(6/(inputs + outputs)), including the biases.
@@ -214,11 +220,11 @@ class TrainingOptions:
     muon: Muon for the hidden matrices, and AdamW at the same learning rate for all other parameters."""
     learning_rate: float = option(DefaultFloat(0.1), needs=["optimizer"])
     """Initial learning rate. Default: chosen by --defaults. Alias: --lr."""
-    steps: Annotated[DefaultsMode, tyro.conf.arg(name="defaults")] = option("auto", resumable=True)
+    defaults: DefaultsMode = option("auto", resumable=True)
     """How to choose the learning rate, momentum, batch size and gradient clipping if you do not set them.
     suited: adapt them to the optimizer, strategy, number of workers and data.
     plain: use fixed values.
-    auto: suited, unless you set the learning rate of that phase. Alias: --steps."""
+    auto: suited, unless you set the learning rate of that phase."""
     momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT", help=_MOMENTUM_HELP)] = option(
         None, needs=["optimizer"]
     )
@@ -301,10 +307,10 @@ class TrainingOptions:
     bf16-mixed: bfloat16 matmuls with float32 weights.
     tf32: float32, with matmul inputs rounded to a 10-bit mantissa on a GPU; plain float32 on the CPU.
     auto: bf16-mixed if its matmuls are at least 1.3 times as fast on this machine, otherwise float32."""
-    products: Annotated[str, tyro.conf.arg(name="matmul", metavar="NAME")] = "auto"
+    matmul: Annotated[str, tyro.conf.arg(metavar="NAME")] = "auto"
     """Matmul implementation on the CPU: tiled (built in, skips zeros), torch, onednn or openblas.
     plain: torch, bitwise identical to a plain PyTorch training loop.
-    auto: plain for small runs, otherwise the fastest on this machine (docs/reference/speed.md). Alias: --products."""
+    auto: plain for small runs, otherwise the fastest on this machine (docs/reference/speed.md)."""
     device: Device = option("cpu", resumable=True, local=True)
     """Device to train on.
     cuda: one GPU per process; simulated workers share one GPU.
@@ -350,7 +356,7 @@ class TrainingOptions:
 
         `dtype` and `device` must no longer be "auto".
         """
-        return Numerics(self.precision, self.torch_device, self.products)
+        return Numerics(self.precision, self.torch_device, self.matmul)
 
 
 @dataclass(frozen=True)
@@ -423,21 +429,6 @@ class RunOptions:
     verbose: bool = option(False, resumable=True)
     """After every epoch, print each rank's samples per second and the fraction of time that it spent waiting.
     At the end, compare the speed with the processor's peak, even for a single worker, and give each layer's traffic."""
-    rules: Rules = CURRENT_RULES
-    """Version of the rules for reading and scaling data and for choosing defaults.
-    8 is current, and 2 selects it too. Older runs keep theirs when resumed (see docs/reference/compatibility.md)."""
-
-    def __post_init__(self) -> None:
-        if self.rules == 2:  # A run stores the version itself, which later releases need not guess.
-            object.__setattr__(self, "rules", CURRENT_RULES)
-
-    @property
-    def behavior(self) -> Behavior:
-        """The backward-compatibility switches for data loading and default values.
-
-        They make a run from an older release behave as it did then. The `rules` field selects the version.
-        """
-        return translate_rules(self.rules)
 
 
 @dataclass(frozen=True)
@@ -523,7 +514,7 @@ class Config:
         training = self.training
         conflicts = {
             flag("pretraining", "denoising"): training.pretraining != "contrastive",
-            "model parallelism": self.parallel.split != 1 or self.layout.span > 1,
+            "model parallelism": self.parallel.model_parallel != 1 or self.layout.span > 1,
             flag("dtype", training.dtype): training.dtype in ("bf16-mixed", "auto"),
             flag("draw", "reconstruction"): "reconstruction" in (training.draw or ""),
             flag("binarise"): self.data.binarise is not None,
@@ -537,7 +528,7 @@ class Config:
         model = self.model
         if not isinstance(model.units, DefaultStr):
             return model.units == "mixed"
-        may_choose = model.description.kind == "dbn" and model.groups is None and self.run.behavior.typed_columns
+        may_choose = model.description.kind == "dbn" and model.groups is None
         return may_choose and not self.mixed_units_conflict
 
     @property
@@ -552,7 +543,8 @@ class Config:
         return {
             "labels": data.target or data.labels,
             "header": data.header,
-            "rules": self.run.rules,
+            "holdout": data.holdout,
+            "upgrade": find_upgrade(data.reader),
             "seed": self.training.seed,
             "test_fraction": data.test_fraction,
             "problem": data.problem or implied,

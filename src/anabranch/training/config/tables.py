@@ -4,13 +4,16 @@ import dataclasses
 from pathlib import Path
 from typing import Any
 
-from anabranch.data.legacy.rules import TYPED_RULES, UNTYPED_RULES
+import tomli_w
+
 from anabranch.errors import UsageError, unknown_name
+from anabranch.migrations.config import FORMAT, upgrade_config
 from anabranch.sites import is_relay_address
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.parallel import AUTOMATIC_SWITCHES
-from anabranch.training.config.schema import GROUPS, Config, RunOptions, TrainingOptions
-from anabranch.utils.fields import is_unset_switch, to_stored_options
+from anabranch.training.config.schema import GROUPS, Config
+from anabranch.utils.fields import is_unset_switch
+from anabranch.utils.option_names import resolve_alias
 from anabranch.utils.toml import dump_dataclass, read_tables, update_dataclass
 
 CUSTOM_TABLE = "strategy_options"
@@ -53,9 +56,6 @@ PRESETS: dict[str, dict[str, Any]] = {
 }
 _PAPERS_WITHOUT_PRESET = ("ma2014", "alowaisheq2015", "dean2012", "chilimbi2014", "coates2013", "dziwulski2016")
 
-RELEASE_0_1_DEFAULTS = Config(training=TrainingOptions(steps="plain", products="plain"), run=RunOptions(rules=1))
-"""The defaults of release 0.1.0, which apply to options that are missing from a stored `config.toml`."""
-
 
 OPTIMIZER_FUNCTION = f"{PYTHON_OBJECT_PREFIX}function"
 
@@ -78,74 +78,36 @@ def load_preset(name: str) -> Config:
 def read_toml(path: Path, base: Config, *, with_out: bool = True) -> Config:
     """Return `base` updated with the options in a TOML file that has the format of `config.toml`.
 
-    A file that has all tables is taken to be a stored run. Options that did not exist when it was written get the
-    behavior of that release. If `with_out` is false, the `out` option of a file in a run directory is ignored.
+    A file that has all tables is taken to be a stored run. If `with_out` is false, it is the pattern for a new run,
+    which does not get what belongs to that one.
     """
-    tables = read_tables(path, "configuration")
-    is_stored_run = tables.keys() >= set(GROUPS)
-    if is_stored_run and isinstance(run_table := tables["run"], dict) and "rules" not in run_table:
-        base = apply_tables(base, {"run": {"rules": RELEASE_0_1_DEFAULTS.run.rules}}, str(path))
-    elif is_stored_run and isinstance(run_table, dict) and run_table["rules"] == 2:
-        # Up to 0.2, each release stored its own rules as version 2. The options that it lacks show which it was.
-        if "steps" not in tables["training"]:
-            run_table["rules"] = 3
-        elif isinstance(tables["data"], dict) and "log_target" not in tables["data"]:
-            run_table["rules"] = UNTYPED_RULES
-        else:
-            run_table["rules"] = TYPED_RULES
-    if is_stored_run:  # Runs that do not store `products` predate that option.
-        base = base.with_options(products=RELEASE_0_1_DEFAULTS.training.products)
-    if is_stored_run and _used_gpu_processes(tables):  # Runs that do not store this option added in rank order.
-        base = base.with_options(allreduce="ordered")
-    if is_stored_run and isinstance(data := tables["data"], dict) and str(data.get("deal")).startswith("dirichlet"):
-        base = base.with_options(dirichlet_prior="uniform")  # Runs that do not store this option used a uniform prior.
-    if (
-        is_stored_run
-        and not with_out
-        and isinstance(tables["run"], dict)
-        and path.with_name("environment.json").exists()
-    ):
-        tables["run"].pop("out", None)
-    parallel = tables.get("parallel")
-    if is_stored_run and not with_out and isinstance(parallel, dict) and is_relay_address(parallel.get("join")):
-        parallel.pop("site", None)  # The name came from that run's token.
-    if is_stored_run and isinstance(parallel, dict) and parallel.get("join"):
-        _upgrade_site(parallel)
-    training = tables.get("training")
-    if is_stored_run and with_out and isinstance(training, dict) and training.get("optimizer") == OPTIMIZER_FUNCTION:
-        del training["optimizer"]
+    tables = _read_current_tables(path)
+    is_stored_run = all(isinstance(tables.get(name), dict) for name in GROUPS)
+    if is_stored_run and not with_out:
+        tables["data"].pop("reader", None)
+        if path.with_name("environment.json").exists():
+            tables["run"].pop("out", None)
+        if is_relay_address(tables["parallel"].get("join")):
+            tables["parallel"].pop("site", None)  # The name came from that run's token.
+    if is_stored_run and with_out and tables["training"].get("optimizer") == OPTIMIZER_FUNCTION:
+        del tables["training"]["optimizer"]
         config = apply_tables(base, tables, str(path))
         unused = with_model_defaults(base, config.model.model).training.optimizer
         return config.with_options(optimizer=ReplacedOptimizer(unused))
     return apply_tables(base, tables, str(path))
 
 
-def _upgrade_site(parallel: dict[str, Any]) -> None:
-    """Convert the stored `parallel` options of a site whose job had a mode that no longer exists."""
-    if parallel.get("order_site"):  # The job had left this to its second site.
-        parallel.setdefault("split_batches", True)
-    if parallel.get("strategy") == "allreduce":  # Without a relay, a fixed number of sites could use these.
-        parallel.pop("overlap", None)
-        if str(parallel.get("compress")).startswith("powersgd"):
-            del parallel["compress"]
+def _read_current_tables(path: Path) -> dict[str, Any]:
+    try:
+        return upgrade_config(read_tables(path, "configuration"))
+    except ValueError as error:
+        raise UsageError(f"{path} {error}. Upgrade it.") from error
 
 
 def list_file_options(path: Path) -> set[str]:
     """Return the names of the options that the valid TOML file at `path` sets."""
-    tables = read_tables(path, "configuration")
-    return {name for group in GROUPS for name in to_stored_options(tables.get(group, {}))}
-
-
-def _used_gpu_processes(tables: dict[str, Any]) -> bool:
-    training, parallel = tables["training"], tables["parallel"]
-    if not (isinstance(training, dict) and isinstance(parallel, dict)):
-        return False
-    return training.get("device") == "cuda" and parallel.get("world") in ("mpi", "torch")
-
-
-def stored_config(path: Path) -> Config:
-    """Load the config of a stored run from its `config.toml` at `path`."""
-    return read_toml(path, RELEASE_0_1_DEFAULTS)
+    tables = _read_current_tables(path)
+    return {name for group in GROUPS for name in tables.get(group, {})}
 
 
 def apply_tables(config: Config, tables: dict[str, Any], source: str) -> Config:
@@ -159,7 +121,7 @@ def apply_tables(config: Config, tables: dict[str, Any], source: str) -> Config:
             continue
         if name not in GROUPS:
             raise unknown_name(f"table in {source}", name, (*GROUPS, CUSTOM_TABLE))
-        values = to_stored_options(table) if isinstance(table, dict) else table
+        values = {key: resolve_alias(key, x) for key, x in table.items()} if isinstance(table, dict) else table
         changes[name] = update_dataclass(getattr(config, name), values, source, name)
     if CUSTOM_TABLE in tables:
         custom = tables[CUSTOM_TABLE]
@@ -184,6 +146,11 @@ def to_toml_tables(config: Config) -> dict[str, dict[str, Any]]:
     return tables | ({CUSTOM_TABLE: dict(custom)} if custom else {})
 
 
+def to_toml(config: Config) -> str:
+    """Return the text of `config.toml`."""
+    return tomli_w.dumps({"format": FORMAT, **to_toml_tables(config)})
+
+
 def with_model_defaults(config: Config, model: str, target: str | None = None) -> Config:
     """Return `config` with the default training options for the architecture `model`, such as "lenet5".
 
@@ -194,6 +161,5 @@ def with_model_defaults(config: Config, model: str, target: str | None = None) -
     except UsageError:
         return config  # The error is reported when the model is built.
     if target and description.kind == "mlp":
-        scale = "robust" if config.run.behavior.typed_columns else "standard"
-        return config.with_options(scale=scale, schedule="cosine")
+        return config.with_options(scale="robust", schedule="cosine")
     return config.with_options(**description.training_defaults)

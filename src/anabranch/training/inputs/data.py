@@ -17,25 +17,20 @@ from anabranch.data import (
     Examples,
     Fingerprint,
     Preparation,
-    compute_fingerprint,
     sources,
     with_validation_split,
 )
 from anabranch.data.division import FindIds
 from anabranch.data.lazy.lazy_dataset import LazyExamples
-from anabranch.data.legacy.arrays import apply_legacy_scaling
-from anabranch.data.legacy.rules import TYPED_RULES, UNTYPED_RULES, Rules
-from anabranch.data.sources import has_column_types
 from anabranch.errors import DataError, UsageError, flag, unknown_name
+from anabranch.migrations.first_release import match_first_scaling
 from anabranch.objectives.numerics import Numerics
 from anabranch.objectives.outputs import append_sample_weights
 from anabranch.training.build import build_unchecked_model
-from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.schema import Config
 from anabranch.training.inputs.text_data import load_text_data
 from anabranch.training.inspection.input_types import make_id_finder
 from anabranch.training.model_advice import suggesting_language_model
-from anabranch.training.old_widths import match_model_width
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.formatting import split_names
 from anabranch.utils.status import log_wrapped, logger
@@ -52,9 +47,9 @@ def load_data(config: Config, data_note: DataRecord | None = None, shared: Prepa
     if config.model.description.is_language_model:
         log_dataset(dataset := load_text_data(config, config.data.data, record=data_note))
         return dataset
-    load_with = partial(_load, data_note=data_note, shared=data_note.shared_preparation if data_note else shared)
     with suggesting_language_model(config, config.data.data, is_adopted=shared is not None):
-        dataset = match_model_width(load_with(config), config, load_with)
+        dataset = _load(config, data_note, data_note.preparation if data_note else shared)
+    dataset = match_first_scaling(dataset, data_note)
     log_dataset(dataset)
     return with_validation(dataset, config)
 
@@ -102,28 +97,24 @@ def with_validation(dataset: Dataset, config: Config) -> Dataset:
 def log_dataset(dataset: Dataset) -> None:
     """Log the description of the loaded dataset and the types of a table's columns, wrapped for a terminal."""
     if preparation := dataset.preparation:
-        for text in (preparation.says, *preparation.file_roles):
+        for text in (preparation.description, *preparation.file_roles):
             log_wrapped(text)
         for line in preparation.describe_columns():
             logger.info(line)
 
 
-def check_same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory | None) -> Dataset:
-    """Check that this rank has the same dataset as rank 0 and as when the run started, and return the dataset.
-
-    Collective. A run that was started with release 0.1.0 gets the dataset with that release's scaling.
-    """
-    local_fingerprint = (
-        _load_or_store_fingerprint(dataset, folder) if comm.rank == 0 and folder else get_fingerprint(dataset)
-    )
-    expected = Fingerprint.from_json(broadcast_text(get_untimed(comm), local_fingerprint.as_json()))
-    matched, difference = _match_fingerprint(expected, dataset)
-    if difference:
+def check_same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory | None) -> None:
+    """Check that this rank has the same dataset as rank 0 and as when the run started. Collective."""
+    if comm.rank == 0 and folder:
+        check_data_unchanged(dataset, folder)
+        if folder.read_data_record() is None:
+            folder.write_data_record(DataRecord(dataset.fingerprint, dataset.preparation))
+    expected = Fingerprint.from_json(broadcast_text(get_untimed(comm), dataset.fingerprint.as_json()))
+    if difference := expected.difference(dataset.fingerprint):
         raise DataError(
             f"{_describe(dataset)} on rank {comm.rank} differs from the one on rank 0 ({difference}). Give all "
             "ranks the same data, or call anabranch.fit with partitioned=True to train on one partition per rank."
         )
-    return matched
 
 
 def _describe(dataset: Dataset) -> str:
@@ -134,78 +125,12 @@ def _describe(dataset: Dataset) -> str:
 def check_data_unchanged(dataset: Dataset, folder: RunDirectory) -> None:
     """Raise `DataError` if the run in `folder` was started with a different dataset."""
     data_note = folder.read_data_record()
-    if data_note is None or not (difference := _match_fingerprint(data_note.sketch, dataset)[1]):
+    if data_note is None or not (difference := data_note.find_difference(dataset.fingerprint)):
         return
-    if rules := _find_older_rules(dataset, data_note, folder):
-        raise DataError(
-            f"{_describe(dataset)} does not match the run in {folder.path} ({difference}). That run read its data as "
-            f"an earlier release did. To resume it, pass rules={rules} to anabranch.load. If you already do, or do not "
-            "call load, restore the original data or start a new run."
-        )
     advice = f"Restore the original data, pass its new location with {flag('data')}, or start a new run."
     if folder.find_newest_model() and folder.config.is_file() and folder.read_config().model.description.kind != "dbn":
         advice += f" With {flag('init_from', folder.path)}, a new run starts from this run's weights."
     raise DataError(f"{_describe(dataset)} has changed since the run in {folder.path} started ({difference}). {advice}")
-
-
-def _find_older_rules(dataset: Dataset, data_note: DataRecord, folder: RunDirectory) -> Rules | None:
-    """Return the earlier `rules` of the run in `folder`, if the user's program may have loaded `dataset` without them.
-
-    Data that Anabranch loads from a path always get the run's rules.
-    """
-    if not folder.config.is_file() or not (config := folder.read_config()).data.data.startswith(PYTHON_OBJECT_PREFIX):
-        return None
-    if not config.run.behavior.typed_columns:
-        return config.run.rules
-    # The run does not store the argument `rules` of `anabranch.load`, but its encoding of a table shows it.
-    stored = data_note.preparation
-    was_untyped = stored is not None and stored.kind == "table" and stored.table is None
-    if not has_column_types(dataset):
-        return None
-    return UNTYPED_RULES if was_untyped else TYPED_RULES if config.run.rules == TYPED_RULES else None
-
-
-def check_table_encoding(dataset: Dataset, folder: RunDirectory) -> None:
-    """Raise `DataError` if the column types of `dataset` make it differ from the data of the run in `folder`.
-
-    Call this before the run is resolved, or else the mismatch is blamed on the size of a model that fits the data.
-    """
-    data_note = folder.read_data_record()
-    if data_note and has_column_types(dataset) and not (data_note.preparation and data_note.preparation.table):
-        check_data_unchanged(dataset, folder)
-
-
-def _load_or_store_fingerprint(dataset: Dataset, folder: RunDirectory) -> Fingerprint:
-    """Return the dataset fingerprint stored in the run directory. A new run first stores `dataset`'s fingerprint."""
-    check_data_unchanged(dataset, folder)
-    data_note = folder.read_data_record()
-    if data_note is None:
-        folder.write_data_record(data_note := DataRecord(get_fingerprint(dataset), dataset.preparation))
-    return data_note.sketch
-
-
-def _match_fingerprint(expected: Fingerprint, dataset: Dataset) -> tuple[Dataset, str | None]:
-    """Check `dataset` against the `expected` fingerprint, and return (dataset, description of any mismatch).
-
-    The description is None if they match. If only the scaling of release 0.1.0 matches the fingerprint, the dataset is
-    returned with that scaling.
-    """
-    difference = expected.difference(get_fingerprint(dataset))
-    has_ids = dataset.preparation is not None and dataset.preparation.scaling.ids is not None  # They were never scaled.
-    if difference and not has_ids:
-        legacy = apply_legacy_scaling(dataset)
-        if not expected.difference(get_fingerprint(legacy)):
-            return legacy, None
-    return dataset, difference
-
-
-def get_fingerprint(dataset: Dataset) -> Fingerprint:
-    """Return the fingerprint of `dataset`, with all of its partitions."""
-    return (
-        dataset.partitions.sketch
-        if dataset.partitions
-        else compute_fingerprint(dataset.train, dataset.test, dataset.classes, dataset.unlabeled)
-    )
 
 
 def apply_class_weights(

@@ -150,7 +150,7 @@ def _fit_global_scaling(comm: Communicator, splits: DataSplits, scale: Scale) ->
     deviation = moment(mean, 2).sqrt()
     scaling = fit(scale, Examples(torch.stack([mean - deviation, mean + deviation])), splits.kind)
     value_range = float(extremes.min()), float(extremes.max())
-    return replace(scaling, span=value_range, says="scaled to mean 0 and variance 1 per feature")
+    return replace(scaling, span=value_range, description="scaled to mean 0 and variance 1 per feature")
 
 
 def _gather_held_out(comm: Communicator, held_out: Examples) -> Examples:

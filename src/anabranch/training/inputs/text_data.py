@@ -11,7 +11,6 @@ import torch
 from anabranch.data import DataRecord, Dataset, Examples, Preparation
 from anabranch.data.formats.catalogue import format_suffix
 from anabranch.data.formats.plain_text import (
-    Policy,
     Tokenizer,
     make_windows,
     read_text,
@@ -26,6 +25,7 @@ from anabranch.data.scaling import affine
 from anabranch.data.sources import report_out_of_memory
 from anabranch.data.tokens import Corpus, TokenWindows
 from anabranch.errors import DataError, UsageError, flag
+from anabranch.migrations.data import upgrade_text_reading
 from anabranch.models.transformer import BYTES
 from anabranch.training.config.schema import DEFAULT_VALIDATION_FRACTION, Config
 from anabranch.training.language import get_context, get_vocabulary, load_tokenizer
@@ -34,7 +34,7 @@ from anabranch.utils.formatting import format_count, format_name_list
 from anabranch.utils.notices import notice
 
 _TABLE_OPTIONS = (
-    *("labels", "problem", "ignore", "class_weight", "sample_weight", "deal", "header", "scale"),
+    *("labels", "problem", "ignore", "class_weight", "sample_weight", "partition", "header", "scale"),
     *("binarise", "classes", "augment", "outputs", "categorical", "numeric", "log_target"),
 )
 _HELD_OUT_TOKENS = 1 << 24  # A default fraction of a file of token ids holds out no more than this.
@@ -54,11 +54,12 @@ def check_text_inputs(data: object, test: object, *, partitioned: bool, others: 
         raise UsageError(f"{unused[0]} does not apply to a named language model, which reads one text file. Remove it.")
 
 
-def get_text_reading(record: DataRecord | None, tokenizer: Tokenizer) -> TextReading:
+def get_text_reading(config: Config, record: DataRecord | None, tokenizer: Tokenizer) -> TextReading:
     """Return how the run whose data `record` describes reads its text, or how a new run does if `record` is None."""
-    if record is None:
-        return TextReading(converted=True, start_tokens=tokenizer.find_start_tokens(), token_files=True)
-    return (record.preparation and record.preparation.text) or TextReading()
+    reading = TextReading(converted=True, start_tokens=tokenizer.find_start_tokens(), token_files=True)
+    if record is not None:
+        reading = (record.preparation and record.preparation.text) or TextReading()
+    return upgrade_text_reading(reading, config.data.reader) if config.data.reader else reading
 
 
 def load_text_data(config: Config, data: object, test: object = None, record: DataRecord | None = None) -> Dataset:
@@ -72,14 +73,14 @@ def load_text_data(config: Config, data: object, test: object = None, record: Da
     test = config.data.test_data if test is None else test
     model, options, name = config.model.description, config.data, _get_name(data)
     tokenizer, context = load_tokenizer(model, options.tokenizer), get_context(model)
-    reading = get_text_reading(record, tokenizer)
+    reading = get_text_reading(config, record, tokenizer)
     test_name, roles = "" if test is None else _get_name(test), []
     if path := as_folder(data):
-        folder = sort_training_folder(path, test, config)
+        folder = sort_training_folder(path, test, reading)
         data = folder.training
         if folder.held_out:
             test, test_name = folder.held_out, folder.list_names(folder.held_out)
-        roles = describe_roles(folder, test_name, config)
+        roles = describe_roles(folder, test_name, reading)
     validation_fraction = config.monitored_fraction or options.validation_fraction
     tests_on_training = test is None and options.test_fraction == 0
     parts = 1 + (test is None and not tests_on_training) + bool(validation_fraction)
@@ -91,7 +92,7 @@ def load_text_data(config: Config, data: object, test: object = None, record: Da
     if tests_on_training:
         held_out = train
     elif test is None:
-        train, held_out = _hold_out(train, config, options.test_fraction, "test_fraction", parts - 1)
+        train, held_out = _hold_out(train, reading, options.test_fraction, "test_fraction", parts - 1)
     else:
         files.append(_read(test, test_name, config, tokenizer, reading))
         held_out = files[1].examples
@@ -100,7 +101,7 @@ def load_text_data(config: Config, data: object, test: object = None, record: Da
         raise UsageError(f"{flag('token_dtype')} is for .bin files of token ids, but {name} is text. Remove it.")
     validation = None
     if validation_fraction:
-        train, validation = _hold_out(train, config, validation_fraction, "validation_fraction", 1)
+        train, validation = _hold_out(train, reading, validation_fraction, "validation_fraction", 1)
     if options.subsample is not None:
         train = _subsample(train, max(1, round(options.subsample * len(train))))
     if validation is not None and not config.monitored_fraction:  # The run is tuned, and must not see the test set.
@@ -114,7 +115,7 @@ def load_text_data(config: Config, data: object, test: object = None, record: Da
     start = train.corpus.start if isinstance(train, TokenWindows) else reading.start_tokens
     # A folder's test files have the type of its training files, and `roles` names them.
     described = [] if isinstance(test, list) else [file for file in files[1:] if file.source]
-    says = (
+    description = (
         f"{files[0].name}: {counts} and {test_count} {config.evaluation_split} windows of {context:,} {unit}s"
         + (f" that start with {tokenizer.decode(list(start))}" if start else "")
         + "".join(f"; test text from {file.name}" for file in described)
@@ -127,11 +128,11 @@ def load_text_data(config: Config, data: object, test: object = None, record: Da
     held_out, validation = _sample_for_evaluation(held_out), validation and _sample_for_evaluation(validation)
     for split, windows in (("validation", validation), (config.evaluation_split, held_out)):
         if isinstance(windows, TokenWindows) and len(windows) < len(windows.span):
-            says += f"; evaluation uses a sample of {len(windows):,} {split} windows"
-    scaling = replace(affine(1.0), says=f"{unit}s, not scaled", ids="int64")
-    text = replace(reading, token_files=has_ids) if reading.start_tokens or any(x.source for x in files) else None
+            description += f"; evaluation uses a sample of {len(windows):,} {split} windows"
+    scaling = replace(affine(1.0), description=f"{unit}s, not scaled", ids="int64")
+    text = replace(reading, token_files=has_ids)
     notes = (NO_TEST_SET,) if tests_on_training else ()
-    preparation = Preparation(scaling, says=says, notes=notes, text=text, file_roles=tuple(roles))
+    preparation = Preparation(scaling, description=description, notes=notes, text=text, file_roles=tuple(roles))
     return Dataset(name, train, held_out, preparation=preparation, validation=validation)
 
 
@@ -199,8 +200,8 @@ def _read(
                 tokenizer,
                 config.data.target,
                 raw=not reading.converted,
-                policy=_choose_policy(config),
-                drops_mark=config.run.behavior.drops_byte_order_mark,
+                takes_binary=get_vocabulary(model) <= BYTES,
+                keeps_mark=reading.keeps_mark,
             )
         count = len(text.tokens)
         windows = Windows(make_windows(text.tokens, context, start), count % length, name, text.source, tokenizer.unit)
@@ -215,20 +216,15 @@ def _read(
     return windows
 
 
-def _choose_policy(config: Config) -> Policy:
-    model = config.model.description
-    if model.kind == "gpt":
-        return "anything"
-    return "text" if config.run.behavior.checked_token_files and get_vocabulary(model) > BYTES else "bytes"
-
-
 def _report_short_files(corpus: Corpus) -> None:
     spans = zip(corpus.parts, corpus.list_spans().ranges, strict=True)
     if names := [str(part.path) for part, span in spans if not span and isinstance(part, TokenFile)]:
         notice(f"Ignoring {format_name_list(names)}: too few tokens for a window of {corpus.context:,}.")
 
 
-def _hold_out(windows: Examples, config: Config, fraction: float, option: str, keep: int) -> tuple[Examples, Examples]:
+def _hold_out(
+    windows: Examples, reading: TextReading, fraction: float, option: str, keep: int
+) -> tuple[Examples, Examples]:
     """Split the last `fraction` off each file of `windows`. The first part gets at least `keep` windows."""
     if not 0 < fraction < 1:
         raise UsageError(f"{flag(option)} must be at least 0 and below 1, got {fraction}.")
@@ -239,7 +235,7 @@ def _hold_out(windows: Examples, config: Config, fraction: float, option: str, k
     if not isinstance(windows, TokenWindows):
         first, second = windows.features[:-count], windows.features[-count:]
         return replace(windows, features=first, labels=first), replace(windows, features=second, labels=second)
-    if not config.run.behavior.checked_token_files:
+    if reading.sort_folder:
         rest, held_out = windows.span.split_off_end(count)
     elif any(len(span) > 1 for span in windows.span.ranges):
         rest, held_out = windows.span.split_off_each_end(count)

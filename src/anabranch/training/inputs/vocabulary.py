@@ -1,7 +1,6 @@
 """The vocabulary of a language model that is named by its number of parameters."""
 
 import sys
-import warnings
 from contextlib import suppress
 from dataclasses import replace
 
@@ -16,8 +15,7 @@ from anabranch.models.pretrained import PretrainedTokenizer
 from anabranch.training.config.model import resolve_tokenizer_name
 from anabranch.training.config.schema import Config
 from anabranch.training.token_sources import as_folder, find_token_ids, sort_training_folder
-from anabranch.utils.global_state import exclusive
-from anabranch.utils.notices import Notice, notice
+from anabranch.utils.notices import hiding_notices, notice
 
 # Each site sees only its own ids. With so few sizes, just above those of the usual tokenizers, all choose the same.
 _SIZES = (51_200, 65_536, 131_072, 153_600, 204_800, 264_192)
@@ -53,14 +51,14 @@ def fit_vocabulary(config: Config, data: object, test: object = None) -> Config:
 
 def _holds_ids(config: Config, sources: list[object], vocabulary: int) -> bool:
     """Return whether a sample of the token ids in `sources` is below the `vocabulary` of `config`. A text has none."""
-    with exclusive(warnings.catch_warnings()), suppress(AnabranchError):
-        warnings.simplefilter("ignore", Notice)  # They are given when the data are read.
+    reading = TextReading(token_files=True)
+    with hiding_notices(), suppress(AnabranchError):  # They are given when the data are read.
         for source in sources:
             if path := as_folder(source):
-                folder = sort_training_folder(path, None, config)
+                folder = sort_training_folder(path, None, reading)
                 source = [*folder.training, *folder.held_out]
             name = "the data" if isinstance(source, np.ndarray | torch.Tensor | list) else str(source)
-            for part in find_token_ids(source, name, config, ByteTokenizer(), TextReading(token_files=True)):
+            for part in find_token_ids(source, name, config, ByteTokenizer(), reading):
                 sample = part.sample() if isinstance(part, TokenFile) else part[:: 1 + part.size // _SAMPLED_IDS]
                 if sample.size and sample.max() >= vocabulary:
                     return False

@@ -360,6 +360,6 @@ def check_not_sharded(module: nn.Module) -> None:
     for name, parameter in module.named_parameters():
         if is_dtensor(parameter):
             raise UsageError(
-                f"Parameter {name} is already sharded. Pass the unsharded module with {flag('split')} N and "
-                f"{flag('cut', 'fsdp')}, or keep your own sharding and loop, and use anabranch.spread."
+                f"Parameter {name} is already sharded. Pass the unsharded module with {flag('model_parallel')} N and "
+                f"{flag('parallelism', 'fsdp')}, or keep your own sharding and loop, and use anabranch.spread."
             )

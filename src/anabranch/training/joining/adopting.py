@@ -19,7 +19,6 @@ from anabranch.training.config.resolution import get_defaults_mode
 from anabranch.training.config.schema import Config
 from anabranch.training.joining.checking import check_not_a_path, check_options
 from anabranch.training.joining.describing import get_job_value
-from anabranch.utils.option_names import to_standard_name
 
 # Other words may have the same effect here, as two copies of a tokenizer do. So the effect is compared later.
 _COMPARED_BY_EFFECT = ("tokenizer", *JOB_TOPICS["preparation"])
@@ -31,7 +30,7 @@ def read_job_options(definition: JobDefinition) -> dict[str, Any]:
     check_options(definition.options)
     defaults = Config()
     options = {name: defaults[name] for name in (*PUBLISHED_OPTIONS, "eval_every")} | dict(definition.options)
-    names = {*list_published(options), *(x for x in BATCH_OPTIONS if to_standard_name(x) in definition.settings)}
+    names = {*list_published(options), *(x for x in BATCH_OPTIONS if x in definition.settings)}
     return {name: value for name, value in options.items() if name in names}
 
 
@@ -84,9 +83,9 @@ def adopt_options(
     if job["epochs"] is None:  # The site's own default also gives way to `max_steps`.
         adopted.pop("epochs", None)
     # The default batch is the site's, and must not change because the learning rate is now set.
-    adopted["steps"] = "plain" if "optimizer" in objects else get_defaults_mode(config)
+    adopted["defaults"] = "plain" if "optimizer" in objects else get_defaults_mode(config)
     for name in ("clip_norm", "finetune_clip_norm"):
-        if adopted["steps"] == "suited" and name in adopted and job[name] is None:
+        if adopted["defaults"] == "suited" and name in adopted and job[name] is None:
             adopted[name] = math.inf
     return adopted
 

@@ -14,6 +14,7 @@ from anabranch.errors import flag
 from anabranch.job.checksums import project_values
 from anabranch.job.joint_stopping import may_stop_early
 from anabranch.job.shared_settings import list_strategy_values
+from anabranch.migrations.data import find_stored_holdout
 from anabranch.models.pretrained import PretrainedTokenizer
 from anabranch.sites import (
     LOCAL,
@@ -35,7 +36,6 @@ from anabranch.training.config.kinds import (
 from anabranch.training.config.schema import Config
 from anabranch.training.language import load_tokenizer
 from anabranch.training.run import ResolvedRun
-from anabranch.utils.option_names import to_standard_name
 
 _LENGTH = "the number of steps"
 _INTERVAL = "the steps between evaluations"
@@ -72,6 +72,7 @@ def describe_options(
     if run.user_objects.scheduler is not None:
         values["schedule"] = LOCAL
     values |= {name: config[name] for name in HOLDOUT_OPTIONS}
+    values["holdout"] = find_stored_holdout(config.data.holdout, config.data.reader, run.dataset.preparation)
     values = {name: x for name, x in values.items() if x != defaults[name] or name in _ALWAYS_PUBLISHED}
     if run.finetuning:  # An option that both strategies take, but with other defaults, is left to those.
         first, last = (list_strategy_values(phase.plan.strategy) for phase in (run.training, run.finetuning))
@@ -121,7 +122,7 @@ def describe_settings(run: ResolvedRun, total_steps: int, epoch_steps: int = 0) 
     values |= {name: value for name, value in _read_published(run).items() if name in of_dbn}
     if run.config.training.epoch_limit is not None:
         values[_LENGTH] = total_steps
-    return {to_standard_name(name): str(value).removesuffix(".0") for name, value in values.items()}
+    return {name: str(value).removesuffix(".0") for name, value in values.items()}
 
 
 def _describe_batch(run: ResolvedRun) -> dict[str, Scalar]:
@@ -178,6 +179,8 @@ def describe_preparation(run: ResolvedRun) -> dict[str, Any] | None:
     preparation = run.dataset.preparation
     if preparation is None or run.model.is_language_model:
         return None
-    content = replace(preparation, says="", notes=(), is_shared=False).as_json()  # The notes name this site's files.
+    content = replace(
+        preparation, description="", notes=(), is_shared=False
+    ).as_json()  # The notes name this site's files.
     # A relay gets it as text inside JSON.
     return content if len(json.dumps(json.dumps(content))) <= MAX_DEFINITION_BYTES // 2 else None

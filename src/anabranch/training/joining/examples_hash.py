@@ -12,7 +12,6 @@ from torch import Tensor
 from anabranch.data import Dataset, Examples
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.sites import hash_text
-from anabranch.training.inputs.data import get_fingerprint
 
 _MAX_VALUES = 1 << 25
 _MAX_ROWS_FROM_FILES = 1 << 12  # Each may cost a seek.
@@ -26,7 +25,7 @@ def hash_training_examples(dataset: Dataset) -> str:
     """Return a hash of the training examples of `dataset`. Of many or slow ones, it covers evenly spaced rows."""
     examples = dataset.for_pretraining.train
     if isinstance(examples, LazyExamples) or dataset.partitions:  # A user's dataset may take long for each item.
-        fingerprint = get_fingerprint(dataset)
+        fingerprint = dataset.fingerprint
         return hash_text(f"{fingerprint.examples} {fingerprint.values[: len(fingerprint.values) // 2]}")
     digest = hashlib.sha256(str(len(examples)).encode())
     for values in chain.from_iterable(_iter_samples(examples)):
@@ -66,7 +65,7 @@ class DataMarks(NamedTuple):
         """Return the marks of `dataset`, for which `hash_training_examples` has given that `examples_hash`."""
         order = int(examples_hash, 16) % _MODULUS
         if isinstance(dataset.train, LazyExamples) or isinstance(dataset.test, LazyExamples) or dataset.partitions:
-            fingerprint = get_fingerprint(dataset)
+            fingerprint = dataset.fingerprint
             test = hash_text(f"{fingerprint.test_examples} {fingerprint.values[len(fingerprint.values) // 2 :]}")
             return cls(fingerprint.examples + fingerprint.test_examples, order, order, int(test, 16) % _MODULUS)
         train = _add_hashes(dataset.train) + (_add_hashes(dataset.validation) if dataset.validation else 0)

@@ -70,7 +70,7 @@ from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.utils.notices import notice, skip_repeated_notices
 from anabranch.utils.status import hiding_status, log_wrapped
 
-_MIN_SITES = "min_replicas"
+_MIN_SITES = "min_sites"
 _UNSHOWN = ("epoch_steps", "finetune_epoch_steps", ORDER_SITE, SPLIT_BATCHES, KEEPS_EXACT)
 _PREPARING = tuple(name for name in JOB_TOPICS["preparation"] if name != "classes")
 
@@ -339,7 +339,7 @@ def _check_backup(config: Config, position: Position) -> None:
 
 
 def _read_definition(checkpoints: list[Path]) -> JobDefinition | None:
-    """Return the definition in the newest of the `checkpoints`, or None if that is of an earlier release or damaged."""
+    """Return the definition in the newest of the `checkpoints`, or None if that has none or is damaged."""
     with suppress(CheckpointError, LookupError):
         return JobDefinition.parse(json.dumps(read_state(checkpoints[-1])["job"]["definition"]))
     return None

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import numpy as np
 
-from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrays.choice import (
     NO_LABELS,
     describe_possible_label_column,
@@ -56,17 +55,12 @@ def examples_first(x: Array, y: Array | None, *, matlab: bool = False, like: Arr
     return np.moveaxis(x, -1, 0) if last else x
 
 
-def describe_ambiguous_layout(shape: tuple[int, ...], path: Path, *, matlab: bool, behavior: Behavior) -> list[str]:
+def describe_ambiguous_layout(shape: tuple[int, ...], path: Path, *, matlab: bool) -> list[str]:
     """Return a warning for the user if an unlabeled feature matrix may be transposed.
 
     MATLAB files often store one example per column.
     """
-    if (
-        matlab
-        and len(shape) == 3
-        and max(shape[1:]) > _MAX_ASPECT_RATIO * min(shape[1:])
-        and behavior.reject_unclear_layout
-    ):
+    if matlab and len(shape) == 3 and max(shape[1:]) > _MAX_ASPECT_RATIO * min(shape[1:]):
         raise DataError(
             f"Cannot determine which axis of the array {list(shape)} in {path} indexes the examples. Save it as "
             "[examples, features], with the labels in an array y."
@@ -120,7 +114,6 @@ def content_from_arrays(
     *,
     matlab: bool = False,
     open_arrays: Callable[[Path], Arrays] | None = None,
-    behavior: Behavior = CURRENT,
 ) -> Content:
     """Read the features, labels and test set from a file that contains named arrays.
 
@@ -128,7 +121,7 @@ def content_from_arrays(
     If the file contains only features, the labels and test set are looked up in neighboring files, which are opened
     with `open_arrays`.
     """
-    if open_arrays is not None and _has_only_features(arrays, behavior) and behavior.find_sidecars:
+    if open_arrays is not None and _has_only_features(arrays):
         ((name, x),) = arrays.items()
         return read_with_sidecars(
             x,
@@ -137,13 +130,12 @@ def content_from_arrays(
             labels,
             matlab=matlab,
             images=_indicates_images(name),
-            behavior=behavior,
         )
     arrays, notes = merge_class_arrays(arrays, path)
     choice = select_arrays(arrays, path, NO_LABELS if is_column_position(labels, arrays) else labels)
     read = {role: _read(arrays, name, path) for role, name in choice.names.items()}
     images = _indicates_images(choice.names["x"])
-    return to_standard_layout(read, path, notes + choice.notes, labels, matlab=matlab, images=images, behavior=behavior)
+    return to_standard_layout(read, path, notes + choice.notes, labels, matlab=matlab, images=images)
 
 
 def read_with_sidecars(
@@ -155,7 +147,6 @@ def read_with_sidecars(
     matlab: bool = False,
     images: bool = False,
     mapped: bool = False,
-    behavior: Behavior = CURRENT,
 ) -> Content:
     """Read the feature array `x` from `path`, and its labels and test set from other files in the same folder."""
     sidecars = find_sidecar_files(path, x, read_header, labels)
@@ -168,11 +159,10 @@ def read_with_sidecars(
         matlab=matlab,
         images=images,
         mapped=mapped,
-        behavior=behavior,
     )
 
 
-def _has_only_features(arrays: Arrays, behavior: Behavior) -> bool:
+def _has_only_features(arrays: Arrays) -> bool:
     """Return whether a file contains a single array that could hold features.
 
     Labels and model weights do not count.
@@ -181,8 +171,8 @@ def _has_only_features(arrays: Arrays, behavior: Behavior) -> bool:
         return False
     ((name, array),) = arrays.items()
     info = parse_array_name(name)
-    # Batches are joined by `_read`. Earlier rules had this test inverted, and their runs must resume on the same data.
-    fits = info is None or (info.role == "x" and info.keyword.startswith("batch") != behavior.typed_columns)
+    # Batches are joined by `_read`.
+    fits = info is None or (info.role == "x" and not info.keyword.startswith("batch"))
     return array.could_be_features and not is_non_data_name(name) and fits
 
 
@@ -219,7 +209,6 @@ def to_standard_layout(
     matlab: bool = False,
     images: bool = False,
     mapped: bool = False,
-    behavior: Behavior = CURRENT,
 ) -> Content:
     """Return the arrays of a data file with their axes in the standard order: examples first, then channels.
 
@@ -238,7 +227,7 @@ def to_standard_layout(
         notes = [
             *notes,
             *describe_possible_label_column(x, path),
-            *describe_ambiguous_layout(x.shape, path, matlab=matlab, behavior=behavior),
+            *describe_ambiguous_layout(x.shape, path, matlab=matlab),
         ]
     if x_test is not None:
         x_test = examples_first(x_test, y_test, matlab=matlab, like=x)

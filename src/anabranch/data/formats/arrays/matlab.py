@@ -12,7 +12,6 @@ from typing import IO, TYPE_CHECKING, Any
 
 import numpy as np
 
-from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrays.choice import NO_LABELS, has_feature_name
 from anabranch.data.formats.arrays.layout import content_from_arrays
 from anabranch.data.formats.arrays.stored import (
@@ -44,7 +43,7 @@ def is_hdf5(path: Path) -> bool:
     return any(head[start:].startswith(_MAGIC) for start in _MAGIC_OFFSETS)
 
 
-def read_hdf5(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
+def read_hdf5(path: Path, labels: str | None = None, /) -> Content:
     """Read features, labels and an optional test set from an HDF5 file.
 
     Arrays are selected by their full names, which include their groups, as in `train/images`.
@@ -55,11 +54,10 @@ def read_hdf5(path: Path, labels: str | None = None, /, *, behavior: Behavior = 
         raise UsageError(f"Reading {path} requires h5py. Install it with: pip install h5py") from error
     with translate_read_errors(path), path.open("rb"):  # open() reports a permission error more clearly than h5py.
         matlab = h5py.File(path, "r").visititems(lambda _, item: "MATLAB_class" in item.attrs or None)
-    opened = partial(_open_hdf5, behavior=behavior)
-    return content_from_arrays(opened(path), path, labels, matlab=bool(matlab), open_arrays=opened, behavior=behavior)
+    return content_from_arrays(_open_hdf5(path), path, labels, matlab=bool(matlab), open_arrays=_open_hdf5)
 
 
-def _open_hdf5(path: Path, behavior: Behavior) -> Arrays:
+def _open_hdf5(path: Path) -> Arrays:
     """Open an HDF5 file and return lazy handles to its arrays.
 
     The file stays open as long as the handles are referenced.
@@ -76,23 +74,23 @@ def _open_hdf5(path: Path, behavior: Behavior) -> Arrays:
         if "MATLAB_sparse" in item.attrs:
             arrays[name] = _wrap_sparse(item)
         elif isinstance(item, h5py.Dataset) and item.shape is not None:
-            arrays[name] = _wrap_dataset(item, path, behavior)
+            arrays[name] = _wrap_dataset(item, path)
 
     with translate_read_errors(path):
         h5py.File(path, "r").visititems(visit)
     return arrays
 
 
-def _wrap_dataset(item: "h5py.Dataset", path: Path, behavior: Behavior) -> StoredArray:
+def _wrap_dataset(item: "h5py.Dataset", path: Path) -> StoredArray:
     import h5py
 
     shape = item.shape
     kind = item.attrs.get("MATLAB_class", b"")
     if kind == b"cell":
-        return StoredArray(shape[::-1], "text", item.nbytes, lambda: _read_cells(item, behavior))
+        return StoredArray(shape[::-1], "text", item.nbytes, lambda: _read_cells(item))
     if "MATLAB_object_decode" in item.attrs:
         return matlab_object_placeholder(item.name.strip("/"), kind.decode())
-    if kind == b"char" and len(shape) == 2 and shape[1] > 1 and behavior.matlab_text_arrays:
+    if kind == b"char" and len(shape) == 2 and shape[1] > 1:
         return StoredArray(
             (shape[1],), "text", item.nbytes, lambda: np.array(["".join(map(chr, row)) for row in item[()].T])
         )
@@ -133,10 +131,10 @@ def _wrap_sparse(group: "h5py.Group") -> StoredArray:
     return StoredArray(shape, "numbers", 8 * shape[0] * shape[1], read)
 
 
-def _read_cells(item: "h5py.Dataset", behavior: Behavior) -> Array:
+def _read_cells(item: "h5py.Dataset") -> Array:
     """Read a MATLAB cell array of strings, in which each cell is an HDF5 reference to its characters."""
     cells = [item.file[reference] for reference in np.asarray(item[()]).T.flat]
-    if behavior.matlab_text_arrays and any(cell.attrs.get("MATLAB_class", b"char") != b"char" for cell in cells):
+    if any(cell.attrs.get("MATLAB_class", b"char") != b"char" for cell in cells):
         return np.empty(len(cells), object)  # The cells contain numbers or nested cells.
     return np.array([_read_text(cell) for cell in cells])
 
@@ -152,17 +150,15 @@ _BYTES = {"double": 8, "sparse": 8, "single": 4, "logical": 1} | {
 }
 
 
-def read_mat(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
+def read_mat(path: Path, labels: str | None = None, /) -> Content:
     """Read features, labels and an optional test set from a MATLAB file, selecting the variables by name.
 
     Only the selected variables are read. Struct fields count as variables, with names such as `dataset.train.images`.
     """
     if is_hdf5(path):  # MATLAB 7.3 or later
-        return read_hdf5(path, labels, behavior=behavior)
+        return read_hdf5(path, labels)
     arrays = _open_mat(path, labels)
-    content = content_from_arrays(
-        arrays, path, labels, matlab=True, open_arrays=partial(_open_mat, labels=None), behavior=behavior
-    )
+    content = content_from_arrays(arrays, path, labels, matlab=True, open_arrays=partial(_open_mat, labels=None))
     return _transpose_emnist(content, arrays, path)
 
 

@@ -9,7 +9,6 @@ from typing import IO, Any
 
 import numpy as np
 
-from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrays.layout import content_from_arrays, read_with_sidecars
 from anabranch.data.formats.arrays.stored import Arrays, StoredArray, array_from_header, translate_read_errors
 from anabranch.data.formats.content import Content
@@ -23,11 +22,11 @@ _NPY_MAGIC, _ZIP_MAGIC = b"\x93NUMPY", b"PK"  # File signatures, which take prec
 _BLOCK = 16 << 20
 
 
-def read_npz(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
+def read_npz(path: Path, labels: str | None = None, /) -> Content:
     """Read features, labels and an optional test set from a `.npz` file. Only the arrays selected by name are read."""
     if _starts_with(path, _NPY_MAGIC):
         return read_npy(path, labels)
-    return content_from_arrays(_open_npz(path), path, labels, open_arrays=_open_npz, behavior=behavior)
+    return content_from_arrays(_open_npz(path), path, labels, open_arrays=_open_npz)
 
 
 def _open_npz(path: Path) -> Arrays:
@@ -98,9 +97,7 @@ def _read_values(
     return array
 
 
-def read_npy(
-    path: Path, labels: str | None = None, /, *, map_above_bytes: int = MAP_ABOVE_BYTES, behavior: Behavior = CURRENT
-) -> Content:
+def read_npy(path: Path, labels: str | None = None, /, *, map_above_bytes: int = MAP_ABOVE_BYTES) -> Content:
     """Read features from a `.npy` file, and the labels and test set from other files in the same folder.
 
     The labels of NAME.npy are in NAME.labels.npy or in a file with another standard name. For example, x_train.npy is
@@ -110,7 +107,7 @@ def read_npy(
     completely if it is in Fortran order or has a dtype that torch does not support.
     """
     if _starts_with(path, _ZIP_MAGIC):
-        return read_npz(path, labels, behavior=behavior)
+        return read_npz(path, labels)
     open_array = partial(_open_npy, map_above_bytes=map_above_bytes)
     return read_with_sidecars(open_array(path), path, open_array, labels, mapped=path.stat().st_size > map_above_bytes)
 

@@ -14,6 +14,7 @@ import numpy as np
 
 from anabranch.data.tensors import Array
 from anabranch.errors import AnabranchError, DataError, UsageError
+from anabranch.utils.formatting import format_bytes
 
 Kind = Literal["numbers", "text", "objects"]
 
@@ -138,17 +139,13 @@ def _out_of_memory_error(path: Path, name: str, size: int | None) -> UsageError:
     needed = path.stat().st_size if size is None else size
     remedy = "Use" if path.suffix == ".npy" else "Save the features as a .npy file, which is read on demand, or use"
     return UsageError(
-        f"Not enough memory to read {_describe_array(name, path)}, which needs {_format_bytes(needed)}. "
+        f"Not enough memory to read {_describe_array(name, path)}, which needs {format_bytes(needed)}. "
         f"{remedy} a machine with more memory."
     )
 
 
 def _describe_array(name: str, path: Path) -> str:
     return f"'{name}' in {path}" if name else str(path)
-
-
-def _format_bytes(size: int) -> str:
-    return f"{size / 1e9:.1f} GB" if size >= 1e9 else f"{max(1, round(size / 1e6))} MB"
 
 
 def join_names(names: Iterable[str]) -> str:

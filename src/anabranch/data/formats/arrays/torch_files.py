@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
-from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrays.choice import infer_roles_by_order
 from anabranch.data.formats.arrays.layout import content_from_arrays, read_with_sidecars
 from anabranch.data.formats.arrays.numpy_files import MAP_ABOVE_BYTES
@@ -26,7 +25,7 @@ from anabranch.errors import DataError
 _SINGLE_TENSOR = ""  # The name given to the tensor of a file that contains nothing else.
 
 
-def read_torch(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
+def read_torch(path: Path, labels: str | None = None, /) -> Content:
     """Read features, labels and an optional test set from a file written by `torch.save`.
 
     Tensors are identified by their keys in a dict, or by their order in a tuple such as (x, y). The test set may be in
@@ -37,7 +36,7 @@ def read_torch(path: Path, labels: str | None = None, /, *, behavior: Behavior =
     mapped = _should_mmap(path)
     if _SINGLE_TENSOR in arrays:
         return read_with_sidecars(arrays[_SINGLE_TENSOR], path, cache(_load_single_tensor), labels, mapped=mapped)
-    content = content_from_arrays(arrays, path, labels, open_arrays=_load_arrays, behavior=behavior)
+    content = content_from_arrays(arrays, path, labels, open_arrays=_load_arrays)
     return replace(_add_test_set(content, path, labels), mapped=mapped)
 
 

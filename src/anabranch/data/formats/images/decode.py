@@ -13,7 +13,6 @@ from typing import NamedTuple
 import numpy as np
 from PIL import Image, ImageOps, UnidentifiedImageError
 
-from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.tensors import Array
 from anabranch.errors import AnabranchError, DataError, UsageError
 from anabranch.utils.cores import count_usable_cores
@@ -36,7 +35,7 @@ class _ImageHeader(NamedTuple):
     transparent: bool  # may have transparent pixels
 
 
-def read_images(files: Sequence[Path], folder: Path, *, behavior: Behavior = CURRENT) -> tuple[Array, list[str]]:
+def read_images(files: Sequence[Path], folder: Path) -> tuple[Array, list[str]]:
     """Decode the image `files` in `folder` into one array, and return it with notes for the user.
 
     The shape is [n, h, w] if all images are grayscale, and [n, 3, h, w] otherwise. Values range from 0 to 255 and are
@@ -49,7 +48,7 @@ def read_images(files: Sequence[Path], folder: Path, *, behavior: Behavior = CUR
         size, channels = headers[0].size, 1 if all(header.gray for header in headers) else 3
         if (other := next((index for index, header in enumerate(headers) if header.size != size), None)) is not None:
             raise _size_mismatch_error([header.size for header in headers], files, other, folder)
-        exact = any(header.gray16 for header in headers) and behavior.exact_deep_images
+        exact = any(header.gray16 for header in headers)
         pixels = np.empty((len(files), channels, size[1], size[0]), np.float32 if exact else np.uint8)
 
         def decode(index: int, background: str) -> None:
@@ -69,7 +68,7 @@ def read_images(files: Sequence[Path], folder: Path, *, behavior: Behavior = CUR
 
         notes = []
         decode_all("white")
-        if any(header.transparent for header in headers) and pixels.min() >= _NEAR_WHITE and behavior.detect_background:
+        if any(header.transparent for header in headers) and pixels.min() >= _NEAR_WHITE:
             decode_all("black")
             notes.append("The images are white on a transparent background. Using black as the background.")
     if len(files) > 1 and all((chunk == pixels[0]).all() for chunk in _chunks(pixels)):
@@ -78,10 +77,8 @@ def read_images(files: Sequence[Path], folder: Path, *, behavior: Behavior = CUR
         pixels = pixels.astype(np.uint8)
     elif exact:
         notes.append("16-bit grayscale values were divided by 257, so that white is 255 as in 8-bit images.")
-    elif any(header.gray16 for header in headers):
-        notes.append(_describe_rounding("grayscale", pixels))
     if any(header.color16 for header in headers):
-        notes.append(_describe_rounding("color", pixels))
+        notes.append(_describe_rounding(pixels))
     return (np.ascontiguousarray(pixels[:, 0]) if channels == 1 or _is_grayscale(pixels) else pixels), notes
 
 
@@ -154,14 +151,14 @@ def _chunks(pixels: Array) -> Iterator[Array]:
     return (pixels[start : start + _CHUNK] for start in range(0, len(pixels), _CHUNK))
 
 
-def _describe_rounding(mode: str, pixels: Array) -> str:
+def _describe_rounding(pixels: Array) -> str:
     brightest = int(pixels.max())
     hint = (
         f". The brightest pixel is now {brightest} of 255, so rescale to the full 16-bit range first"
         if brightest < 64
         else ""
     )
-    return f"16-bit {mode} values were rounded to 8 bits{hint}."
+    return f"16-bit color values were rounded to 8 bits{hint}."
 
 
 def _size_mismatch_error(

@@ -1,18 +1,17 @@
 """File access shared by the image readers.
 
-Images and their classes are listed in the same order on every file system. Gzip compression is detected by content,
+Images and their classes are listed in the same order on every file system. Compression is detected by content,
 because browsers sometimes unpack a download and keep its name.
 """
 
-import gzip
 import os
 import unicodedata
-import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import compress
 from pathlib import Path
 
+from anabranch.data.tables.text import open_decompressed, translate_read_errors
 from anabranch.errors import DataError, UsageError
 
 SUFFIXES = frozenset(
@@ -106,34 +105,21 @@ def path_sort_key(path: Path) -> str:
     return name if name.isascii() else unicodedata.normalize("NFC", name)  # macOS stores é as two code points.
 
 
-_GZIP = b"\x1f\x8b"
-
-
 def read_decompressed(path: Path, kind: str) -> bytes:
-    """Return the bytes of a file, decompressed if it is gzipped.
+    """Return the bytes of a file, decompressed if it is compressed.
 
     `kind` names the format in error messages, as in "an IDX file".
     """
     if not path.is_file():
         raise UsageError(f"File {path} does not exist. Pass the path of {kind}.")
-    try:
-        content = path.read_bytes()
-    except OSError as error:
-        raise UsageError(f"Cannot read {path} ({error.strerror}). Check its permissions.") from error
-    if not content.startswith(_GZIP):
-        return content
-    try:
-        return gzip.decompress(content)
-    except (EOFError, OSError, zlib.error) as error:
-        raise DataError(f"The gzip file {path} is truncated or corrupt ({error}). Download it again.") from error
+    with translate_read_errors(path), open_decompressed(path) as file:
+        return file.read()
 
 
 def read_first_bytes(path: Path, length: int) -> bytes:
-    """Return the first `length` bytes of a file after gzip decompression, or no bytes if it cannot be read."""
+    """Return the first `length` bytes of a file after decompression, or no bytes if it cannot be read."""
     try:
-        with path.open("rb") as file:
-            is_gzip = file.read(2) == _GZIP
-            file.seek(0)
-            return gzip.GzipFile(fileobj=file).read(length) if is_gzip else file.read(length)
-    except (EOFError, OSError, zlib.error):
+        with translate_read_errors(path), open_decompressed(path) as file:
+            return file.read(length)
+    except (DataError, UsageError):
         return b""

@@ -15,7 +15,6 @@ from pathlib import Path
 
 import numpy as np
 
-from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Reader
 from anabranch.data.formats.images.files import (
     ImageListing,
@@ -160,9 +159,7 @@ _SPLITS = {
 _LISTED_UNUSED = 5  # Maximum number of unused files named in a note.
 
 
-def read_image_folder(
-    path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT, may_lack_classes: bool = False
-) -> Content:
+def read_image_folder(path: Path, labels: str | None = None, /, *, may_lack_classes: bool = False) -> Content:
     """Read a folder of images, labeling each image with the name of its subfolder.
 
     The images have shape [n, h, w] or [n, 3, h, w].
@@ -182,7 +179,7 @@ def read_image_folder(
         raise UsageError(f"Found no images in {train.folder}. Add images, in one subfolder per class.")
     test, notes = _select_test_set(train, splits)
     notes += _describe_unused(path, list(splits.values()) or [top], [*train.others, *(test.others if test else [])])
-    x, decode_notes = read_images([*train.files, *(test.files if test else [])], path, behavior=behavior)
+    x, decode_notes = read_images([*train.files, *(test.files if test else [])], path)
     y = np.array(train.classes) if may_lack_classes and train.classes else _class_labels(train, notes)
     y_test = None if test is None or y is None else np.array(test.classes)
     n = len(train.files)
@@ -284,9 +281,7 @@ _DATA_SUFFIXES = {".npy", ".npz", ".csv", ".tsv", ".mat", ".h5", ".hdf5", ".parq
 _LISTED_ARRAYS = 3
 
 
-def read_folder(
-    path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT, may_lack_classes: bool = False
-) -> Content:
+def read_folder(path: Path, labels: str | None = None, /, *, may_lack_classes: bool = False) -> Content:
     """Read the dataset in a folder or in one of its subfolders: IDX files, CIFAR batches or image files."""
     if not path.is_dir():
         raise UsageError(f"Folder {path} does not exist. Pass a folder with {_SUPPORTED_CONTENTS}.")
@@ -307,7 +302,7 @@ def read_folder(
         folder, read = datasets[0]
         return read(folder, labels)
     if has_images(path):
-        return read_image_folder(path, labels, behavior=behavior, may_lack_classes=may_lack_classes)
+        return read_image_folder(path, labels, may_lack_classes=may_lack_classes)
     raise _no_dataset_error(path)
 
 

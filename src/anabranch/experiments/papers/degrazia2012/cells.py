@@ -158,9 +158,9 @@ def make_mpi_cell(workers: int) -> Cell:
 
     It uses float32, which is fast on every processor.
     """
-    world = ("--world", "mpi", "--workers", str(workers))
+    backend = ("--backend", "mpi", "--workers", str(workers))
     length = ("--epochs", "2", "--finetune-epochs", "0", "--seed", "0")
-    options = ("train", *PRESET, *world, *length, "--dtype", "float32", "--threads", "1")
+    options = ("train", *PRESET, *backend, *length, "--dtype", "float32", "--threads", "1")
     return Cell(f"measured-{workers}", options, 2 / workers, exclusive=True)
 
 
@@ -170,7 +170,7 @@ def _make_finetuning_arguments(extent: ExperimentSize, network: int) -> tuple[st
 
 
 def _make_training_arguments(extent: ExperimentSize) -> tuple[str, ...]:
-    arguments = ("--world", "simulated", "--dtype", extent.dtype, "--threads", "1", "--checkpoint-seconds", "60")
+    arguments = ("--backend", "simulated", "--dtype", extent.dtype, "--threads", "1", "--checkpoint-seconds", "60")
     return ("train", *PRESET, *arguments)
 
 

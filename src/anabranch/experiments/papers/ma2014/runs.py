@@ -91,7 +91,7 @@ def make_timing_cell() -> Cell:
 
 def make_measured_cell(workers: int) -> Cell:
     """Return the run that times a few pretraining epochs with `workers` workers on this machine."""
-    placement = ("--world", "mpi" if workers > 1 else "single", "--workers", str(workers))
+    placement = ("--backend", "mpi" if workers > 1 else "single", "--workers", str(workers))
     training = ("--strategy", MA.strategy, *HASHED, "--epochs", str(MEASURED_EPOCHS), "--finetune-epochs", "0")
     return Cell(f"iterations-measured-{workers}", ("train", *placement, *NETWORK, *training), 2, exclusive=True)
 

@@ -7,14 +7,9 @@ from contextlib import suppress
 
 from torch.distributed import Store
 
-from anabranch.sites.log.events import PROTOCOL, JobJson, Snapshot, encode
+from anabranch.sites.log.events import PROTOCOL
 
 _VERSION = "protocol"
-_LOG_OF_VERSION_2 = "log 2"
-# Sites of version 2 know no key for the version, and would train a model of their own in that log. So it gets an
-# unfinished job with unreadable settings, to which they answer that they need the same version of Anabranch.
-_NEWER = "of a newer protocol"
-_BARRIER = encode(Snapshot(job=JobJson({"attempt": _NEWER, "settings_hash": _NEWER, "position": [0, 1, 0]})).to_json())
 _PING = struct.pack("=BIBI", 0, 0x3C85F7CE, 13, 0)  # what a client of a `TCPStore` sends first
 
 
@@ -41,7 +36,4 @@ def check_port(host: str, port: int, timeout: float) -> None:
 
 def reserve_store(store: Store) -> str:
     """Reserve `store` for this version of the protocol, unless another has. Return the version that holds it."""
-    store.set(f"settings {_NEWER}", _NEWER)
-    if _NEWER.encode() not in store.compare_set(_LOG_OF_VERSION_2, "", _BARRIER.decode()):
-        return "2"
     return store.compare_set(_VERSION, "", str(PROTOCOL)).decode(errors="replace")[:20]

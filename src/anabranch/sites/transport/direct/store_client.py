@@ -29,12 +29,9 @@ from anabranch.utils.torch_compat import hide_native_warnings
 
 T = TypeVar("T")
 
-OLDER_SITES = "Sites of an earlier release of Anabranch use this coordinator. They cannot train with newer sites."
-"""The warning for a store in which `StoreClient.has_older_sites`."""
 
 _PREFIX = "anabranch sites 1"
 _LOG = f"log {PROTOCOL}"
-_OLDER_LOG = "log"
 _STATUS = "status"
 _NO_VALUE = b"?"
 _FIRST_POLL_SECONDS = 0.001
@@ -320,8 +317,7 @@ class StoreClient(JobClient):
         self._departed |= {process: self.clock for process in earlier if process not in self.heartbeats}
 
     def _clean_up(self, store: Store) -> None:
-        """Delete the heartbeat of one process that left long ago, and look for sites of an earlier release."""
-        self.has_older_sites = self.has_older_sites or store.check([_OLDER_LOG])
+        """Delete the heartbeat of one process that left long ago."""
         self._departed = {process: at for process, at in self._departed.items() if process not in self.heartbeats}
         for process, at in list(self._departed.items())[:1]:
             if self.clock - at > _KEPT_TIMEOUTS * self.timeout:
@@ -336,7 +332,3 @@ def _find_present(store: Store, processes: Sequence[str], known: Collection[str]
     if not new or store.check([f"heartbeat {process}" for process in new]):
         return list(processes)
     return [each for each in processes if each in known or (len(new) > 1 and store.check([f"heartbeat {each}"]))]
-
-
-Board = StoreClient  # deprecated
-Pulse = Heartbeat  # deprecated

@@ -1,1 +1,0 @@
-"""Readers and settings of earlier releases, so that a stored run resumes on the data that it started with."""
