@@ -36,6 +36,7 @@ class SharedPlateau:
         self._workers = workers
         self._find_step = find_step
         self._initial_rates = [float(group["lr"]) for group in scheduler.optimizer.param_groups]
+        self._uncounted = 0  # decisions that other sites have taken at steps where this one had no epoch
         replacements: dict[str, Callable[..., Any]] = {"step": self._step, "state_dict": self._read_state}
         for name, function in replacements.items():
             setattr(scheduler, name, _Replacement(scheduler, name, function))
@@ -44,6 +45,7 @@ class SharedPlateau:
     def describe(self) -> dict[str, float]:
         """Return the decisions so far."""
         state = {name: float(getattr(self._scheduler, name)) for name in ("best", *_COUNTERS)}
+        state["last_epoch"] += self._uncounted
         for number, initial in enumerate(self._initial_rates):
             state[f"rate {number}"] = float(self._scheduler.optimizer.param_groups[number]["lr"])
             state[f"initial {number}"] = initial
@@ -52,8 +54,9 @@ class SharedPlateau:
     def follow(self, state: Mapping[str, float]) -> None:
         """Take the `state` from another site's `describe`, if this one has missed some of its decisions."""
         scheduler = self._scheduler
-        if state["last_epoch"] <= scheduler.last_epoch:
+        if state["last_epoch"] <= scheduler.last_epoch + self._uncounted:
             return
+        self._uncounted = 0
         scheduler.best = state["best"]
         for name in _COUNTERS:
             setattr(scheduler, name, int(state[name]))
@@ -66,8 +69,11 @@ class SharedPlateau:
             return
         mean, _ = self._workers.average_inside(float(metrics), 1.0)
         answers = self._workers.gather("plateau", step, {_METRIC: mean, **self.describe()}).values()
+        own_epochs = self._scheduler.last_epoch
         for answer in answers:
             self.follow(answer)
+        self._uncounted += self._scheduler.last_epoch - own_epochs
+        self._scheduler.last_epoch = own_epochs
         mean = sum(answer[_METRIC] for answer in answers) / len(answers)
         type(self._scheduler).step(self._scheduler, mean, *args, **kwargs)
 
