@@ -26,7 +26,7 @@ sites must end with the same weights.
 
 With `--exact`, the jobs use `allreduce` with AdamW and clipping, and one torch optimizer replays them. Their gradients
 leave from the backward pass in small buckets, and a fault "in a synchronization" comes while those travel. The last job
-is a run of `fit` with split batches, and is checked as those are.
+is a run of `fit` with split batches. There each step must count once, with its whole batch.
 """
 
 import argparse
@@ -581,7 +581,7 @@ def check_log(spec: JobSpec, path: Path, last_step: int) -> tuple[list[str], int
     if spec.is_exact and any("weights differ" in str(entry["dropped"]) for entry in rounds.values()):
         problems.append("A site has taken another step than the others.")
     if spec.is_split:
-        return problems + check_shares(log, rounds), len(rounds), None
+        return problems + check_shares(log, rounds, is_exact=spec.is_exact), len(rounds), None
     if "bf16" in spec.strategy or spec.strategy == "auto":
         return problems, len(rounds), None
     if spec.is_exact:
@@ -601,7 +601,7 @@ def check_log(spec: JobSpec, path: Path, last_step: int) -> tuple[list[str], int
     return problems + [f"The replay is off by {worst:.2g}."] * (worst > 1e-9), len(rounds), worst
 
 
-def check_shares(log: list[dict[str, Any]], rounds: dict[int, dict[str, Any]]) -> list[str]:
+def check_shares(log: list[dict[str, Any]], rounds: dict[int, dict[str, Any]], *, is_exact: bool) -> list[str]:
     """Return the problems with the shares and the results in the `log` of a job with split batches."""
     starts = [entry["time"] for entry in log if entry["kind"] in ("start", "join")]
     steady = [
@@ -612,12 +612,27 @@ def check_shares(log: list[dict[str, Any]], rounds: dict[int, dict[str, Any]]) -
         and not (entry["dropped"] or any(parent["time"] < start < entry["time"] for start in starts))
     ]
     counts = {entry["round"]: [work[1] for work in entry["work"].values()] for entry in steady}
+    if is_exact:  # Whatever has failed, each step has one round that counts, and that has the whole batch.
+        counts = {x["round"]: [x["work"][site][1] for site in x["contributors"]] for x in rounds.values()}
+        counts = {number: each for number, each in counts.items() if each}
     problems = [f"The shares of round {key} are {x}." for key, x in counts.items() if sum(x) != SPLIT_BATCH]
+    if is_exact and (step := find_miscounted_step(rounds)):
+        problems.append(f"The examples of step {step} have not counted exactly once.")
     if not any(len(x) == SITES and len(set(x)) > 1 for x in counts.values()):
         problems.append("The shares have never followed the speeds.")
     if len({entry["hash"] for entry in log if entry["kind"] == "result"}) != 1:
         problems.append("The sites have not ended with the same weights.")
     return problems
+
+
+def find_miscounted_step(rounds: dict[int, dict[str, Any]]) -> int:
+    """Return a step that the history of the last of the exact `rounds` lacks or has twice, or else 0."""
+    entry: dict[str, Any] | None = max(rounds.values(), key=lambda entry: entry["time"])
+    steps = Counter[int]()
+    while entry:
+        steps[entry["step"]] += bool(entry["contributors"])
+        entry = rounds.get(entry["parent"])
+    return next((step for step in range(1, max(steps)) if steps[step] != 1), 0)
 
 
 def main() -> int:

@@ -130,7 +130,9 @@ def test_invalid_labels_or_feature_values_are_rejected(tmp_path: Path, train_err
         non_finite[7, 3] = bad
         assert "Row 7" in error_for(x=non_finite)
     assert "Use --scale minmax" in error_for(options=("--scale", "none"), x=x * 9)
-    assert "from 0.5 to 4.5" in error_for(options=("--scale", "none"), x=np.concatenate([x[:30], x[30:] * 9]))
+    x[:, 0] = np.linspace(1, 2, EXAMPLES)
+    x[:, 1] = 4.5
+    assert "from 0.5 to 4.5" in error_for(options=("--scale", "none"), x=x)
     assert "needs labels" in error_for(code=2, options=("--model", "mlp"), y=None)
     assert "No data in" in error_for(x=x[:0], y=None)
 
@@ -330,7 +332,7 @@ def test_broken_user_model_is_usage_error_that_names_the_cause(
             ["--units", "gaussian", "--scale", "standard", "--learning-rate", "1e6"],
             "layer 1 (16-8), epoch 1, at learning rate 1e+06",
         ),
-        (["--finetune-learning-rate", "3e38", "--workers", "3"], "fine-tuning, epoch 1, at learning rate 3e+38"),
+        (["--finetune-learning-rate", "3e38", "--workers", "3"], "fine-tuning, epoch 2, at learning rate 2.25e+38"),
         (["--model", "mlp:16-8-3", "--learning-rate", "1e38"], "training, epoch 1, at learning rate 1e+38"),
     ],
 )

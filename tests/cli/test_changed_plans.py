@@ -230,7 +230,7 @@ def test_report_lists_and_marks_each_change(tmp_path):
     assert "--max-steps from 10 to 15" in page
     assert all(f'"x0":{step},"x1":{step}' in page.replace(" ", "") for step in (5, 10))
     formats = [json.loads((path / "state.json").read_text())["format"] for path in checkpoints(tmp_path / "run")]
-    assert set(formats) == {5}
+    assert set(formats) == {7}
 
 
 @pytest.mark.parametrize(

@@ -167,16 +167,17 @@ def test_error_feedback_keeps_four_bits_close_to_the_exact_result(relay, count):
 
 
 @pytest.mark.core
-def test_others_commit_the_step_of_a_failed_site_and_then_take_its_share(relay):
+def test_others_repeat_the_step_of_a_failed_site_and_nothing_counts_it_twice(relay):
     def crash(replica):
         if replica.steps == 6:
             raise Crash
 
-    loops = [Loop(), Loop(), Loop(before_step=crash)]
-    first = finish(start_all(relay, loops)[:2])
-    batches = list_counted_batches(loops)
-    assert [len(each) for each in batches[5:8]] == [12, 8, 12]
-    torch.testing.assert_close(first.state, Loop().replay(batches).state)
+    loops = [Loop(scale=4), Loop(scale=4), Loop(scale=4, before_step=crash)]
+    first = finish(start_all(relay, loops, scheduler=None)[:2])
+    alone = Loop(scale=4).replay(list_whole_batches())
+    torch.testing.assert_close(first.state, alone.state)
+    assert first.scaler.state_dict() == alone.scaler.state_dict()
+    assert [x["step"] for x in first.rounds if not x["contributors"]] == [7]
 
 
 @pytest.mark.parametrize(
@@ -223,7 +224,7 @@ def test_site_that_is_dropped_within_a_step_returns_with_the_same_state(relay):
     loops = [Loop(before_step=lambda x: time.sleep(0.3 if x.size == 1 else 0)), Loop(before_step=spoil)]
     first = finish(start_all(relay, loops))
     assert [entry["dropped"] for entry in first.rounds if entry["dropped"]] == [{"1": "its common weights differ"}]
-    torch.testing.assert_close(first.state, Loop().replay(list_counted_batches(loops)).state)
+    torch.testing.assert_close(first.state, Loop().replay(list_whole_batches()).state)
 
 
 def test_auto_changes_to_local_steps_if_a_loop_makes_the_weights_differ(relay):

@@ -39,10 +39,13 @@ class Run:
         assert self.output.count(text) >= count, self.output[-3000:]
 
     def read_token(self):
-        self.await_text("  anabranch join ")
+        return self.read_tokens(1)[0]
+
+    def read_tokens(self, count):
+        self.await_text("  anabranch join ", count)
         pattern = re.compile(r"  anabranch join (\S+)\n")
-        wait_until(lambda: pattern.search(self.output))  # The line's end may be written separately.
-        return pattern.search(self.output)[1]
+        wait_until(lambda: len(pattern.findall(self.output)) >= count)  # The line's end may be written separately.
+        return pattern.findall(self.output)[:count]
 
     def finish(self, code=0):
         """Wait for the exit `code`, and return the output."""

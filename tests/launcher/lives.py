@@ -1,9 +1,7 @@
-"""The life of a hosted job on two machines, which are folders. `lives.py FIRST LAST` runs those random ones."""
+"""The life of a hosted job on machines that are folders. `lives.py FIRST LAST` runs those random ones."""
 
 import json
 import random
-import re
-import shlex
 import shutil
 import signal
 import socket
@@ -22,8 +20,9 @@ from anabranch.launcher.folder import SiteFolder
 
 SCRIPT = "living_loop.py"
 EVENTS = ("Ctrl-C", "SIGHUP", "kill", "exception", "second job", "change of host")
+KINDS = ("validates", "accelerate", "trainer", "lightning")
 
-_alone = []  # the weights of the plain script, which are the same for all random lives
+_alone = {}  # the weights of the plain script, by its kind
 
 
 def find_port():
@@ -61,9 +60,9 @@ class Life:
     def read_result(self, machine):
         return json.loads((self.folder / f"{machine}.result").read_text())
 
-    def read_steps(self, machines="ab"):
+    def read_steps(self, machines="abc"):
         rows = [line.split() for line in (self.folder / "steps").read_text().split("\n")[:-1]]
-        return [int(step) for machine, step in rows if machine in machines]
+        return [int(step) for machine, step, _ in rows if machine in machines]
 
     def await_steps(self, machines):
         for machine in machines:
@@ -81,32 +80,46 @@ class Life:
 
 
 class RandomLife(Life):
+    """A life whose `seed` decides the kind of script, whether there are two or three sites, and what befalls them."""
+
     def __init__(self, folder, seed):
         super().__init__(folder, epochs=40)
-        self.story = []
         self._random = random.Random(seed)
-        self._habits = ["scheduler", *self._random.choice([[], [], ["out"], ["saves"]])]
-        self._host, self._friend = "a", "b"
+        self._kind = KINDS[seed % len(KINDS)]
+        self._machines = "abc" if seed // len(KINDS) % 2 else "ab"
+        self._habits = [self._kind, "shuffles", "scheduler", *self._random.choice([[], [], ["out"], ["saves"]])]
+        self.story = [*self._habits, self._machines]
+        self._host = "a"
+        self._invite = ("--invite", str(len(self._machines) - 1))
         self._start_host = lambda: self.host(*self._habits, options=["--resume"])
-        self._open = {"a": [], "b": []}
+        self._open = {machine: [] for machine in self._machines}
         self._floors = []
+
+    @property
+    def _friends(self):
+        return self._machines.replace(self._host, "")
 
     def live(self):
         self.order("slow")
-        self._open["a"].append(self.host(*self._habits))
-        self._token = self._open["a"][0].read_token()
-        self._restart("b")
-        self.await_steps("ab")
+        self._open["a"].append(self.host(*self._habits, options=self._invite))
+        self._invite_friends()
+        self.await_steps(self._machines)
         for _ in range(self._random.choice([1, 1, 1, 2])):
             event = self._random.choice(EVENTS)
-            machines = self._random.choice(["a", "b", "ab", "ba"])
+            machines = "".join(self._random.sample(self._machines, self._random.randint(1, len(self._machines))))
             self.story.append(f"{event} at {machines}")
             self._suffer(event, machines)
-            self.await_steps("ab")
+            self.await_steps(self._machines)
         self.order("slow", holds=False)
         for runs in self._open.values():
             runs[-1].finish()
         self._check_end()
+
+    def _invite_friends(self):
+        tokens = self._open[self._host][0].read_tokens(len(self._friends))
+        self._tokens = dict(zip(self._friends, tokens, strict=True))
+        for machine in self._friends:
+            self._restart(machine)
 
     def _suffer(self, event, machines):
         if event == "second job":
@@ -114,18 +127,22 @@ class RandomLife(Life):
             self._run_second_job()
             machines = self._host
         elif event == "change of host":
+            heir, *others = self._random.sample(self._friends, len(self._friends))
+            signal_name = self._random.choice(["Ctrl-C", "SIGHUP"])
+            if others:  # The third site then has the later state.
+                self._stop(signal_name, heir)
+                self.await_steps(others)
             self._stop("kill", self._host)
-            self._stop("Ctrl-C" if machines[0] == "a" else "SIGHUP", self._friend)
-            machines = "ab"
+            self._stop(signal_name, others[0] if others else heir)
         else:
             for machine in machines:
                 self._stop("Ctrl-C" if event == "exception" and machine != machines[0] else event, machine)
-        assert not list(self.folder.glob("[ab].result"))
+        assert not list(self.folder.glob("[abc].result"))
         assert not any("The job has finished" in run.output for run in self.runs)
         assert all(state != "finished" for state in self._read_states())
         self._floors.append((len(self.read_steps()), self.read_saved()))
         if event == "change of host":
-            self._change_host()
+            self._change_host(heir)
             return
         for machine in sorted(machines, key=lambda machine: machine == self._host):
             self._restart(machine)
@@ -148,12 +165,12 @@ class RandomLife(Life):
                 run.process.send_signal(signal.SIGINT if event == "Ctrl-C" else signal.SIGHUP)
                 run.process.wait(scale_timeout(60))
         assert event == "kill" or self.read_saved() >= before
-        self._last_output = self._open[machine][-1].output
         self._open[machine] = []
 
     def _restart(self, machine):
         is_host = machine == self._host
-        self._open[machine].append(self._start_host() if is_host else self.start(machine, "join", self._token, "--yes"))
+        run = self._start_host() if is_host else self.start(machine, "join", self._tokens[machine], "--yes")
+        self._open[machine].append(run)
 
     def _run_second_job(self):
         other = self.folder / f"other-{len(self.runs)}"
@@ -162,16 +179,15 @@ class RandomLife(Life):
         command = ("python", self.folder / "a" / SCRIPT, "shifted")
         self.start(self._host, "host", *options, "--", *command, LIFE=str(other), EPOCHS="1").finish()
 
-    def _change_host(self):
-        self._host, self._friend = self._friend, self._host
-        words = shlex.split(re.search(r"\n  anabranch (host --take-over .*)", self._last_output)[1])
-        address = f"127.0.0.1:{find_port()}"
-        self._start_host = lambda: self.start(self._host, *words, "--address", address)
-        self._restart(self._host)
-        token = self._open[self._host][0].read_token()
-        assert token != self._token
-        self._token = token
-        self._restart(self._friend)
+    def _change_host(self, heir):
+        self._host = heir
+        site = max((self.folder / heir).glob(".anabranch/*/saved-1.json"), key=lambda path: path.stat().st_mtime)
+        options = ("--take-over", site.parent.name, "--address", f"127.0.0.1:{find_port()}")
+        self._start_host = lambda: self.start(heir, "host", *options)
+        self._open[heir].append(self.start(heir, "host", *options, *self._invite))
+        earlier = set(self._tokens.values())
+        self._invite_friends()
+        assert earlier.isdisjoint(self._tokens.values())
 
     def _read_states(self):
         records = [json.loads(path.read_text()) for path in self.folder.glob("**/job.json")]
@@ -182,11 +198,10 @@ class RandomLife(Life):
         assert all(min(steps[count:]) >= saved for count, saved in self._floors), self._floors
         assert steps[-1] == 200
         assert self._read_states().count("finished") == 1
-        assert self.read_result("a") == self.read_result("b")
-        # The step in which a site is lost has only the other's part of its batch.
-        has_lost_part = any("has no update from" in run.output for run in self.runs)
-        _alone[:] = _alone or self.train_alone().expected
-        assert self.read_result("a") == pytest.approx(_alone, abs=0.02 if has_lost_part else 1e-9)
+        assert all(self.read_result(machine) == self.read_result("a") for machine in self._machines)
+        if self._kind not in _alone:
+            _alone[self._kind] = self.train_alone(*self._habits)
+        assert self.read_result("a") == _alone[self._kind], (self.read_result("a"), _alone[self._kind])
 
 
 def live(folder, seed):

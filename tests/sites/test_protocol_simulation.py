@@ -25,6 +25,7 @@ def test_sites_keep_all_rules_through_random_faults(seed):
         ("newcomer", 11, "was admitted, although"),
         ("blame", 23, "cannot all reach each other"),
         ("origin", 15, "Unrelated weights have replaced"),
+        ("whole", 100_001, "each of its examples exactly once"),
         ("polls", 0, "only its timeout can end"),
     ],
 )
@@ -46,3 +47,9 @@ def test_sites_keep_all_rules_in_exact_steps(number):
     problem, history, counts = simulate(seed := site_simulation.FIRST_EXACT_SEED + number)
     assert not problem, describe_failure(seed, problem, history)
     assert counts["exact rounds"] or counts["changes of method at a lone site"]
+
+
+@pytest.mark.parametrize("seed", [*range(4), *range(100_000, 100_008)])
+def test_sites_keep_all_rules_through_the_relay(seed):
+    problem, history, _ = simulate(seed, is_relayed=True)
+    assert not problem, describe_failure(seed, problem, history, is_relayed=True)

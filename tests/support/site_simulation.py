@@ -1,6 +1,7 @@
 """Run the real protocol of sites through seeded faults in virtual time, and check its rules.
 
     python tests/support/site_simulation.py --minutes 15       # as many seeds as fit, on all cores
+    python tests/support/site_simulation.py --relay            # through the relay, as `host` and `join` do
     python tests/support/site_simulation.py --seed 17          # replay one seed, and print its history
     python tests/support/site_simulation.py --revert blame     # undo one safeguard, to see that a rule catches it
     python tests/support/site_simulation.py --digest 200       # hash each of 200 seeds, to check a refactoring
@@ -9,6 +10,7 @@ A seed draws 2 to 8 sites, their sizes, speeds, links and options, and a few fau
 repaired, and all sites must train together again and finish. `site_rules.py` has the rules that hold meanwhile.
 In every third seed, the sites split their batches. From seed 100,000 on, they begin with exact steps, and may
 then change to local ones. In every fourth seed, they also make polls, of which many are at only some of the sites.
+Through the relay, a site's only link is that to the coordinator, lanes can break, and gradients leave early.
 """
 
 import argparse
@@ -17,6 +19,7 @@ import json
 import multiprocessing
 import os
 import random
+import statistics
 import sys
 import time
 import traceback
@@ -27,6 +30,7 @@ from dataclasses import replace
 from functools import partial
 from unittest import mock
 
+import site_relay
 import torch
 from site_rules import TIMEOUT, Referee
 from site_world import Host, Process, RuleBroken, SimulatedCoordinator, StoreServer, World
@@ -35,7 +39,7 @@ from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, UsageError
 from anabranch.job.job_steps import JobSteps
 from anabranch.sites import member
-from anabranch.sites.log import origins
+from anabranch.sites.log import origins, whole_steps
 from anabranch.sites.log.events import Drop
 from anabranch.sites.log.job import CLOSING, REGULAR, Job, Position, get_name, is_sharded, make_site_id
 from anabranch.sites.log.rollbacks import Rollback, add_rollback
@@ -61,6 +65,7 @@ FIRST_EXACT_SEED = 100_000
 SHAPES = [torch.Size([2, 2]), torch.Size([5])]
 WHOLE = torch.arange(9)
 PIECE_BYTES = 64
+BUCKET_TAG = 7
 
 
 def get_batch(name):
@@ -73,6 +78,25 @@ def select(x, slices):
 
 def make_update(name, step):
     return zlib.crc32(f"{name} {step}".encode()) / 2**32 + 0.5
+
+
+def weigh_examples(positions, step):
+    """Return the mean gradient of those examples of an exact step. Any other choice of them has another."""
+    return statistics.fmean([make_update(position, step) for position in positions] or [0])
+
+
+def average_at_once(link, values):
+    link.allreduce(values, "mean")
+
+
+def average_by_messages(link, values):
+    """Average in messages that may overtake the round's headers, as early buckets do."""
+    rows = values.repeat(link.size, 1)
+    peers = [peer for peer in range(link.size) if peer != link.rank]
+    receives = [link.irecv(rows[peer], peer, BUCKET_TAG) for peer in peers]
+    for request in [*receives, *(link.isend(values, peer, BUCKET_TAG) for peer in peers)]:
+        request.wait()
+    values.copy_(rows.mean(0))
 
 
 class Reducer:
@@ -113,6 +137,8 @@ class Trainer:
     def run(self):
         site, job = self.site, self.site.job
         coordinator = SimulatedCoordinator(job.hub.ip, 1, process=self.process)
+        if job.is_relayed:
+            coordinator = site_relay.SimulatedRelay(job.hub.ip, 1, None, self.process)
         settings = SiteSettings(
             coordinator,
             site.id,
@@ -177,8 +203,18 @@ class Trainer:
         self._enter_until_member()
 
     def _enter_until_member(self, **options):
-        while not self._try(lambda: self.membership.enter(self._export, **options)):
+        while not self._try(partial(self._enter_job, **options)):
             pass
+
+    def _enter_job(self, **options):
+        due = self.membership.enter(self._export, **options)
+        if self.splits_step:
+            self.job_steps.start(due)
+        return due
+
+    @property
+    def splits_step(self):
+        return self.site.job.splits and self.choice == EXACT
 
     def _try(self, work):
         before = self.position, self.membership.rollbacks
@@ -208,7 +244,7 @@ class Trainer:
             membership.protocol.transfer.replays_slowly = takes_all
             # An exact step is counted only after its round, so no heartbeat shows that its site waits there.
             is_one_step = self.site.job.polls_seed is not None and (self.choice == EXACT or self.steps % 2)
-            due, taken = membership.enter(self._export) if membership.is_following else 0, 0
+            due, taken = self._enter_job() if membership.is_following else 0, 0
             for step in range(self.steps * EVERY, (self.steps + 1) * EVERY):
                 if step >= due or takes_all:
                     self.process.block(seconds := self.site.pace / EVERY)
@@ -216,7 +252,8 @@ class Trainer:
                     taken += 1
                     membership.report_step(self.steps * EVERY if is_one_step else step + 1, seconds)
                     due = membership.find_due_step()
-            self._run_round(REGULAR, 0 if takes_all and membership.is_following else taken / EVERY)
+            if not self._run_round(REGULAR, 0 if takes_all and membership.is_following else taken / EVERY):
+                continue
             if self.steps % self.site.job.save_every == 0 or self.site.name not in self.site.job.disks:
                 self.save()
             if self.steps < self.site.job.limit:
@@ -252,18 +289,21 @@ class Trainer:
         self.hangs_since, self.has_stepped = None, True
 
     def _run_round(self, phase, share):
+        """Run a round for that `share` of its steps, and return whether it counts."""
         site, membership, whole = self.site, self.membership, self.layout.whole
         batch = len(self.share.positions) if site.job.splits else get_batch(site.name)
         share = share if batch else 0
         size = make_update(site.name, self.steps) * share
+        if splits_step := self.splits_step and phase == REGULAR:
+            is_missing, share = share < 1, float(share == 1)
+            size = weigh_examples(self.share.positions, self.steps) * share
         update = size * (self.positions + 1).double()
         preparation = 2 * TIMEOUT if (site.name, self.steps) == site.job.long_preparation else 0
 
         def exchange(mesh, weight):
             def average(route):
-                route.link.allreduce(
-                    values := select(update, slices := route.locate(whole, len(update))) * weight, "mean"
-                )
+                values = select(update, slices := route.locate(whole, len(update))) * weight
+                (average_by_messages if site.job.is_relayed else average_at_once)(route.link, values)
                 return slices, values
 
             self.process.block(preparation)
@@ -288,6 +328,13 @@ class Trainer:
                 is_gradient=1, items=share and batch * (1 + (self.steps + ord(site.name[0])) % 4)
             )
             wanted = wanted if self.steps >= site.job.exact_steps + self.rank + ord(site.name[0]) % 3 else EXACT
+            if splits_step:
+                arrival = self.job_steps.add_part(
+                    arrival._replace(items=share * batch), can_repeat=True, is_missing=is_missing
+                )
+            self._send_early(arrival, exchange)
+            if splits_step and batch < JOB_BATCH and self._draw("is not finite") < 0.05:
+                arrival = arrival._replace(weight=0, norm=0)
         proposal = Proposal(arrival, len(whole), sample, exchange, forward=forward, choice=json.dumps({"rate": wanted}))
         parts, weight = membership.finish_round(membership.start_round(proposal))
         if is_replayed := isinstance(parts, Replay):
@@ -295,7 +342,11 @@ class Trainer:
         total = assemble(parts)
         if membership.processes.any(sum(len(values) for _, values in parts) < len(total)):
             membership.processes.join_copies(total)
-        if phase == REGULAR:
+        if is_void := splits_step and membership.last.is_void:
+            site.job.faults["void steps"] += 1
+            self.job_steps.follow_commit(membership.last)
+            site.job.referee.check_share(self, membership.last)
+        elif phase == REGULAR:
             shares = {get_name(member): arrival.share for member, arrival in membership.last.arrivals.items()}
             examples = {
                 get_name(member): x.items or x.share * x.batch for member, x in membership.last.arrivals.items()
@@ -304,7 +355,12 @@ class Trainer:
                 raise RuleBroken(f"{site.name} has mixed gradients and updates.")
             weight = weight or 1  # An exact step without any examples changes nothing.
             mean = sum(n * make_update(name, self.steps) * shares[name] for name, n in examples.items())
-            if not torch.allclose(total / weight, mean / (sum(examples.values()) or 1) * (self.positions + 1).double()):
+            mean /= sum(examples.values()) or 1
+            if splits_step:
+                mean = weigh_examples(range(JOB_BATCH), self.steps)
+            if not torch.allclose(total / weight, mean * (self.positions + 1).double()):
+                if splits_step:
+                    raise RuleBroken(f"Step {self.steps + 1} does not have each of its examples exactly once.")
                 raise RuleBroken(f"{site.name} has applied another mean than that of {shares}.")
             self.steps, self.weights = self.steps + 1, self.weights + self.choice * total / weight
             earlier, self.choice = self.choice, json.loads(membership.last.choice)["rate"]
@@ -318,6 +374,20 @@ class Trainer:
             if site.job.splits:
                 site.job.referee.check_share(self, membership.last)
                 site.job.faults["new shares"] += batch != len(self.share.positions)
+        return not is_void
+
+    def _draw(self, event):
+        return random.Random(f"{self.site.id} {self.position.round} {event}").random()
+
+    def _send_early(self, arrival, exchange):
+        """Let the gradient leave before the site's arrival, as in a backward pass. It may change afterwards."""
+        job = self.site.job
+        may_send = job.is_relayed and len(self.site.trainers) == 1 and self._draw("sends early") < 0.7
+        if may_send and (early := self.membership.prepare_early(arrival)) and not early.mesh.layout:
+            early.start(partial(exchange, early.mesh, early.weight))
+            self.process.block(self.site.pace / EVERY)
+            early.is_valid = self._draw("changes") < 0.9
+            job.faults["early gradients"] += 1
 
 
 class Site:
@@ -376,7 +446,8 @@ class Site:
 class SimulatedJob:
     """The sites and the coordinator of one seed, and the faults that strike them."""
 
-    def __init__(self, seed, on_write):
+    def __init__(self, seed, on_write, *, is_relayed):
+        self.is_relayed = is_relayed
         self._on_write, self.splits = on_write, seed % 3 == 2
         self.exact_steps = random.Random(f"exact {seed}").randint(1, 40) if seed >= FIRST_EXACT_SEED else 0
         self.polls_seed = seed if seed % 4 == 0 else None
@@ -413,7 +484,8 @@ class SimulatedJob:
             self._await_everyone()
         for _ in range(rng.randint(1, 3)):
             world.run(rng.uniform(0, 1.5))
-            fault = rng.choices(list(FAULTS), list(FAULTS.values()))[0]
+            faults = RELAY_FAULTS if self.is_relayed else FAULTS
+            fault = rng.choices(list(faults), list(faults.values()))[0]
             self.faults[fault.__name__.strip("_")] += 1
             fault(self)
             if rng.random() < 0.5:
@@ -486,7 +558,8 @@ class SimulatedJob:
 
     def _start_coordinator(self):
         if not (self.referee.server and self.referee.server.process.is_alive):
-            server = StoreServer(Process(self.world, self.hub), self.referee.check_event, self._on_write)
+            kind = site_relay.RelayServer if self.is_relayed else StoreServer
+            server = kind(Process(self.world, self.hub), self.referee.check_event, self._on_write)
             self.referee.note_coordinator(server)
 
     def _stop(self, name):
@@ -624,6 +697,12 @@ class SimulatedJob:
         name = self.rng.choice(self.names)
         self._cut(name, self.rng.choice([[self.hub], [self.hub, *self._list_others(name)]]))
 
+    def _break_lane(self):
+        if lanes := self.referee.server.lanes:
+            end = self.rng.choice(list(lanes))
+            self.referee.note_fault(f"a lane of {get_name(lanes[end])} breaks", get_name(lanes[end]))
+            self.referee.server.break_lane(end)
+
     def _cut_coordinator(self):
         pairs = [(self.hub, host) for host in self.hosts.values() if (self.hub, host) not in self.world.cuts]
         self.world.cuts |= dict.fromkeys(pairs, "drop")
@@ -684,6 +763,9 @@ FAULTS = {
     SimulatedJob._roll_back: 10,
     SimulatedJob._hang: 3,
 }
+_BETWEEN_SITES = (SimulatedJob._cut_pair, SimulatedJob._isolate, SimulatedJob._visit_behind_firewall)
+RELAY_FAULTS = {fault: weight for fault, weight in FAULTS.items() if fault not in _BETWEEN_SITES}
+RELAY_FAULTS |= {SimulatedJob._unplug: 5, SimulatedJob._break_lane: 4, SimulatedJob._visit: 2}
 
 
 def drop_newest(policy, job):
@@ -707,19 +789,21 @@ REVERTS = {
     "blame": [(EvictionPolicy, "drop_unreachable", drop_newest)],
     "rollback": [(origins.Weights, "is_after", lambda one, other: one.position.is_after(other.position))],
     "polls": [(Polling, "_may_come", ignoring_arrivals)],
+    "whole": [(whole_steps, "_is_whole", lambda _: True)],
     "origin": [(origins, "_may_give_way", lambda *_: True)],
 }
 """The safeguards that can be undone, each as the attributes that replace it."""
 
 
-def simulate(seed, revert=None, on_write=lambda key, value: None):
+def simulate(seed, revert=None, on_write=lambda key, value: None, *, is_relayed=False):
     """Run one seed, and return the broken rule or "", the history, and the counts of the faults."""
-    job = SimulatedJob(seed, on_write)
+    job = SimulatedJob(seed, on_write, is_relayed=is_relayed)
     with ExitStack() as stack:
         stack.enter_context(mock.patch.dict(os.environ, {HEARTBEAT_SECONDS: str(TIMEOUT), JOIN_SECONDS: "1800"}))
         stack.enter_context(mock.patch.object(member, "notice", job.referee.note_warning))
         stack.enter_context(mock.patch.object(transfer, "_PIECE_BYTES", PIECE_BYTES))
-        for patch in REVERTS[revert] if revert else ():
+        stack.callback(sys.set_asyncgen_hooks, *sys.get_asyncgen_hooks())  # The event loops end in any order.
+        for patch in [*REVERTS.get(revert, ()), *(site_relay.list_patches(job.world) if is_relayed else ())]:
             stack.enter_context(mock.patch.object(*patch))
         stack.callback(job.world.close)
         try:
@@ -743,14 +827,14 @@ def compute_digest(seed):
     return digest.hexdigest()[:16]
 
 
-def describe_failure(seed, problem, history, lines=25):
-    replay = f"Replay it with: python tests/support/site_simulation.py --seed {seed}"
+def describe_failure(seed, problem, history, lines=25, *, is_relayed=False):
+    replay = f"Replay it with: python tests/support/site_simulation.py --seed {seed}{' --relay' * is_relayed}"
     return "\n".join([f"Seed {seed}: {problem}", history[0], *history[1:][-lines:], replay])
 
 
-def run_seed(revert, seed):
+def run_seed(options, seed):
     torch.set_num_threads(1)
-    return seed, *simulate(seed, revert)
+    return seed, *simulate(seed, options.revert, is_relayed=options.relay)
 
 
 def main():
@@ -760,6 +844,7 @@ def main():
     parser.add_argument("--minutes", type=float, default=1)
     parser.add_argument("--seeds", type=int, help="Stop after that many, if the minutes allow them.")
     parser.add_argument("--processes", type=int, default=os.cpu_count())
+    parser.add_argument("--relay", action="store_true", help="Send all traffic through the relay.")
     parser.add_argument("--revert", choices=REVERTS)
     parser.add_argument("--digest", type=int, metavar="SEEDS", help="Print a hash of each of that many seeds.")
     options = parser.parse_args()
@@ -770,7 +855,7 @@ def main():
                 print(seed, digest, flush=True)
         return False
     if options.seed is not None:
-        problem, history, _ = simulate(options.seed, options.revert)
+        problem, history, _ = simulate(options.seed, options.revert, is_relayed=options.relay)
         print(*history, problem or "All rules held.", sep="\n")
         return bool(problem)
     began, seeds, failures, counts = time.monotonic(), 0, 0, Counter()
@@ -778,10 +863,10 @@ def main():
         numbers = range(
             options.first, options.first + (options.seeds or int(options.minutes * 600 * options.processes))
         )
-        for seed, problem, history, faults in pool.imap(partial(run_seed, options.revert), numbers):
+        for seed, problem, history, faults in pool.imap(partial(run_seed, options), numbers):
             seeds, failures, counts = seeds + 1, failures + bool(problem), counts + faults
             if problem:
-                print(describe_failure(seed, problem, history), end="\n\n", flush=True)
+                print(describe_failure(seed, problem, history, is_relayed=options.relay), end="\n\n", flush=True)
             if seeds % 100 == 0:
                 print(f"{seeds} seeds, {failures} failed", flush=True)
             if time.monotonic() - began > 60 * options.minutes:

@@ -44,7 +44,7 @@ class World:
         self.rng, self.now = rng, 0.0
         self.cuts, self.ports, self.groups, self.processes = {}, {}, {}, []
         self._queue, self._order, self._hub = [], itertools.count(), getcurrent()
-        self.is_over = False
+        self.is_over, self.current = False, None  # the process whose thread runs
 
     def call_later(self, seconds, function):
         heapq.heappush(self._queue, (self.now + seconds, next(self._order), function))
@@ -105,6 +105,7 @@ class Process:
             self._postponed.append(partial(self._resume, thread, ticket))
         elif self.is_alive and ticket:
             ticket.clear()
+            self.world.current = self
             thread.switch()
 
     def block(self, seconds, waiters=None):

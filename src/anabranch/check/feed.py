@@ -325,7 +325,7 @@ class CheckedFeed(SplitFeed):
                 if not (is_out_of_memory(error) and may_compile):
                     raise
             self._compiles = True
-            self._discard_step()
+            self._discard_gradients()
             self._stop_altering()
             self._restore_weights()
             self._alter()

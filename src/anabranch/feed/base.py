@@ -122,6 +122,23 @@ class Feed(ABC):
         """End the data of the step that the loop has just taken."""
 
     @property
+    def can_repeat(self) -> bool:
+        """Whether the present step could be taken again with another part of its batch."""
+        return False
+
+    @property
+    def can_recompute(self) -> bool:
+        """Whether `recompute` can do that at once. Otherwise the loop must get its batches again."""
+        return False
+
+    def recompute(self) -> None:
+        """Replace the step's gradients by those of the site's present part."""
+        raise NotImplementedError
+
+    def discard_step(self) -> None:  # noqa: B027
+        """End the data of a step that the loop will take again."""
+
+    @property
     @abstractmethod
     def counts_items(self) -> bool:
         """Whether the job weights the present step by its items."""

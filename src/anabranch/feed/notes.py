@@ -4,6 +4,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from torch import Tensor
+
+from anabranch.feed.pass_state import JobGenerators
 from anabranch.hosted.measurements import LossScale, Measurements
 from anabranch.hosted.site import HostedSite, process
 from anabranch.job.elastic_group import ElasticGroup
@@ -60,19 +63,23 @@ class JobNotes:
 
     Attributes:
         is_writer: Whether this process's texts hold, because it is the first of the job's first site.
-        has_restored_torch: Whether the site's checkpoint restores torch's global generator in a way of its own.
+        generators: The global generators of that site.
+        restored_torch: The state that this site's checkpoint has given torch's generator, if it has one of its own.
     """
 
     def __init__(self, sites: ElasticGroup | None, *, is_first_site: bool) -> None:
         self._membership = sites.membership if sites else None
         self._texts = dict[str, dict[str, str]]()
-        self._own = set[tuple[str, str]]()  # those that this site has written, or loaded from its own checkpoint
+        self._own = set[tuple[str, str]]()  # those whose draws the site's `generators` include
         self._readers = dict[str, Callable[[], str]]()
         self._saved = dict[str, str]()
-        self.has_restored_torch = False
+        self.restored_torch: Tensor | None = None
         self.is_writer = is_first_site and not (sites and sites.membership.processes.rank)
+        # A site with an older one beside it gets seeds of its own, so its generators are no longer the job's.
+        is_oldest = not sites or sites.membership.members[:1] == [sites.membership.name]
+        self.generators = JobGenerators(is_first_site=self.is_writer and is_oldest)
         if sites and is_first_site:
-            sites.membership.board.become_writer()
+            sites.membership.board.report_writer(is_writer=True)
 
     def agree(self, topic: str, label: str, read: Callable[[], str]) -> str:
         """Return the job's text for that `topic` and `label`. If it has none yet, this site offers that of `read`."""
@@ -103,25 +110,32 @@ class JobNotes:
         return offered | self._texts.get(topic, {})
 
     def is_own(self, topic: str, label: str) -> bool:
-        """Return whether the text for that `topic` and `label` has come from this site."""
+        """Return whether this site has made the text for that `topic` and `label`, or has a later state of `topic`."""
         return (topic, label) in self._own
 
     def take_saved(self, topic: str) -> str | None:
-        """Return and forget what the reader of `topic` gave when this site saved the checkpoint that it has loaded."""
+        """Return and forget what the reader of `topic` gave for the state that this site has loaded or received."""
         return self._saved.pop(topic, None)
 
-    def describe(self, *, with_present: bool = False) -> dict[str, Any]:
-        """Return the texts for a newcomer, or `with_present` ones of the writer's readers for a checkpoint."""
-        readers = self._readers if with_present and self.is_writer else {}
-        present = {topic: read() for topic, read in readers.items()}
-        return {"texts": self._texts, "present": self._saved | present if with_present else {}} if self._texts else {}
+    def describe(self) -> dict[str, Any]:
+        """Return the texts and the present ones of their readers, for a checkpoint or a newcomer."""
+        present = {topic: read() for topic, read in self._readers.items()}
+        return {"texts": self._texts, "present": present | self._saved} if self._texts else {}
 
-    def restore(self, description: Mapping[str, Any], *, is_own: bool) -> None:
-        """Take the result of `describe`, from this site's checkpoint if that `is_own`."""
+    def restore(self, description: Mapping[str, Any]) -> None:
+        """Take the result of `describe`."""
+        self._saved = dict(description.get("present", {}))
+        self.restored_torch = None
         for topic, texts in description.get("texts", {}).items():
             for label, text in texts.items():
-                self._keep(str(topic), str(label), str(text), is_own=is_own)
-        self._saved = dict(description.get("present", {})) if is_own and self.is_writer else {}
+                self._keep(str(topic), str(label), str(text), is_own=topic in self._saved)
+
+    def receive(self, description: Mapping[str, Any]) -> None:
+        """Take the result of another site's `describe`. That site has missed nothing, so its texts hold from now on."""
+        self.restore(description)
+        self.generators.is_first_site = False
+        if self._membership:
+            self._membership.board.report_writer(is_writer=False)
 
     def _keep(self, topic: str, label: str, text: str, *, is_own: bool = False) -> None:
         texts = self._texts.setdefault(topic, {})

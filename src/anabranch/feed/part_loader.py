@@ -21,6 +21,7 @@ from anabranch.sites import SiteProcesses
 from anabranch.strategies.runtime.batch_share import BatchShare
 
 _HASHED_EXAMPLES = 16
+_KEPT_BATCHES = 64  # A step with more begins its pass again if it is repeated.
 _BATCHES = 1 << 32  # more than any pass has
 
 
@@ -51,7 +52,7 @@ class JobOrder:
         self.topic = "order"
         self.sets_epochs = True
         self._notes = notes
-        self._state = source.make_pass_state()
+        self._state = source.make_pass_state(notes.generators if notes else None)
         self._repeats = Counter[int]()  # by the number of the pass
         if source.has_own_batches:
             self._size = max(1, round(recipe.batch / source.microbatch))
@@ -84,13 +85,14 @@ class JobOrder:
         if self.length:
             turn += index // self.length
             index %= self.length
-        if turn != self.turn or index < self.index:
+        if turn != self.turn or (index < self.index and index not in self._ahead):
             self._begin_pass(turn)
             self._drawn = 0
             self._ahead = {}
+        self._take_saved(is_in_pass=True)
         self.turn = turn
         self.index = index
-        self._ahead = {number: batch for number, batch in self._ahead.items() if number >= index}
+        self._ahead = {number: batch for number, batch in self._ahead.items() if number >= index - _KEPT_BATCHES}
         self.peek(index if self.length else index + 1)
         return self._ahead.get(index) or self.seek(turn, index)  # A stream may have ended before it.
 
@@ -116,6 +118,10 @@ class JobOrder:
             if self._drawn == self.length and not self.source.is_opaque:
                 self.end_pass()
         return self._ahead.get(index)
+
+    def end_step(self) -> None:
+        """Forget the earlier batches of the step that has been taken, which a void one would have needed again."""
+        self._ahead = {number: batch for number, batch in self._ahead.items() if number >= self.index}
 
     def end_pass(self) -> None:
         """Let a pass whose batches have all been drawn reach its end, at which a loader may draw or count something."""
@@ -151,17 +157,21 @@ class JobOrder:
         label = f"{turn} {self._repeats[turn]}"
         if not self._is_first(turn):
             source.start_workers()
-        if saved := notes.take_saved(self.topic):
-            self._state.adopt(saved, with_torch=not notes.has_restored_torch, with_epochs=False)
+        notes.generators.follow(may_be_seeded=True)
+        self._take_saved(is_in_pass=False)
         if self.recipe.seed != source.seed % SEEDS:
             source.shift_seeds(self.recipe.seed)
         source.follow_epoch()
         if self.sets_epochs:
             source.set_epoch(turn)
         text = notes.agree(self.topic, label, self._state.describe)
-        if notes.is_writer and not notes.is_own(self.topic, label):  # It would otherwise repeat an earlier order next.
+        if not notes.is_own(self.topic, label):  # The next pass follows from this one.
             self._state.adopt(text)
         self._state.begin(text)
+
+    def _take_saved(self, *, is_in_pass: bool) -> None:
+        if self._notes and (saved := self._notes.take_saved(self.topic)):
+            self._state.resume(saved, self._notes.restored_torch, is_in_pass=is_in_pass)
 
     def _is_first(self, turn: int) -> bool:
         return not (turn or self._repeats[turn])

@@ -2,6 +2,7 @@
 
 The first site describes its generators at the start of a pass. Every site loads with a private copy of those, and
 trains with its own. If the loop draws nothing in between, the first site's advance with the copy, as they do alone.
+The other sites follow the first site's generators in `JobGenerators`, so any of them can describe the next pass.
 """
 
 import base64
@@ -15,6 +16,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from anabranch.feed.loaders import list_parts
 from anabranch.utils.global_state import exclusive
@@ -23,18 +25,66 @@ _GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, rand
 _DEPTH = 5  # as far as the generator of the sampler of a wrapped loader
 _MAX_GENERATORS = 8
 _MAX_BYTES = 1 << 20
+_MAX_DRAWS = 1024  # More are noise, of which each site draws its own.
+_MATCHED_DRAWS = 4
+# A text comes from another machine. If it does not fit, the sites notice that their batches differ.
+_MISFITS = (ValueError, TypeError, LookupError, RuntimeError, ArithmeticError, zlib.error)
+
+
+class JobGenerators:
+    """The global generators of the job's first site. Unless this one `is_first_site`, it follows them in a copy.
+
+    Loading advances that copy. So does what the script draws from torch's generator beside its noise, such as the seed
+    of each pass over a validation loader.
+    """
+
+    def __init__(self, *, is_first_site: bool) -> None:
+        self.is_first_site = is_first_site
+        self._job = dict[Any, Any]()  # the first site's state of each generator
+        self._own = dict[Any, Any]()  # this site's, as of the last call of `follow`
+
+    def follow(self, *, may_be_seeded: bool = False) -> None:
+        """Repeat the script's draws since the last call. If a generator `may_be_seeded`, any other change counts so."""
+        with exclusive(nullcontext()):
+            for generator, earlier in self._own.items():
+                if (now := _read(generator)) == earlier:
+                    continue
+                job = self._job[generator]
+                advanced = _repeat_draws(earlier, now, job) if generator is torch.default_generator else None
+                self._job[generator] = advanced or (now if may_be_seeded else job)
+                self._own[generator] = now
+
+    @contextmanager
+    def installed(self, generators: Sequence[Any]) -> Iterator[None]:
+        """Give these global `generators` the first site's state for the duration of the context."""
+        followed = [] if self.is_first_site else generators
+        with exclusive(nullcontext()):
+            self.follow()
+            for generator in followed:
+                if generator not in self._own:
+                    self._own[generator] = _read(generator)
+                _write(generator, self._job.setdefault(generator, self._own[generator]))
+            try:
+                yield
+            finally:
+                for generator in followed:
+                    self._job[generator] = _read(generator)
+                    _write(generator, self._own[generator])
 
 
 class PassState:
     """The generators and the epochs by which some `owners` arrange a pass, apart from those in what is `avoided`.
 
-    A pass that `is_plain` draws only from the generators of torch.
+    A pass that `is_plain` draws only from the generators of torch. The global ones are the `job`'s, or this site's.
     """
 
-    def __init__(self, owners: Sequence[object], *, is_plain: bool, avoided: object = None) -> None:
+    def __init__(
+        self, owners: Sequence[object], *, is_plain: bool, avoided: object = None, job: JobGenerators | None = None
+    ) -> None:
         self._list_parts = partial(list_parts, list(owners), _DEPTH, avoided)
         self._global: list[Any] = [torch.default_generator, *([] if is_plain else [np.random, random])]
         self._private = list[Any]()
+        self._as_first_site = partial((job or JobGenerators(is_first_site=True)).installed, self._global)
 
     def _list_own(self) -> list[Any]:
         parts = self._list_parts()
@@ -51,35 +101,52 @@ class PassState:
 
     def describe(self) -> str:
         """Return the present state as a text."""
-        states = [list(map(_read, generators)) for generators in (self._global, self._list_own())]
+        with self._as_first_site():
+            states = [list(map(_read, generators)) for generators in (self._global, self._list_own())]
         content = json.dumps([*states, [x.epoch for x in self._list_counters()]], separators=(",", ":"))
         return base64.b64encode(zlib.compress(content.encode())).decode()
 
     def begin(self, text: str) -> None:
         """Let the following loads continue from the state with that `text`, as far as it fits this loader."""
-        with exclusive(nullcontext()):
+        with self._as_first_site():
             site_states = list(map(_read, self._global))
-            self.adopt(text)
+            self._write_text(text)
             self._private = list(map(_read, self._global))
             _write_all(self._global, site_states)
 
-    def adopt(self, text: str, *, with_torch: bool = True, with_epochs: bool = True) -> None:
-        """Give all generators the state with that `text`, by default `with_torch`'s global one and `with_epochs`."""
-        # It comes from another machine. If it does not fit, the sites notice that their batches differ.
-        with suppress(ValueError, TypeError, LookupError, RuntimeError, ArithmeticError, zlib.error):
-            content = zlib.decompressobj().decompress(base64.b64decode(text), _MAX_BYTES)
-            global_states, own_states, epochs = json.loads(content)
-            first = 0 if with_torch else 1
-            _write_all(self._global[first:], global_states[first:])
+    def adopt(self, text: str) -> None:
+        """Give all generators and epochs the state with that `text`."""
+        with self._as_first_site():
+            self._write_text(text)
+
+    def resume(self, text: str, restored: Tensor | None, *, is_in_pass: bool) -> None:
+        """Continue from the `text` of a checkpoint or another site. A loader that `is_in_pass` keeps its generators.
+
+        If the site has `restored` a state of torch's generator with that checkpoint, its draws since then count too.
+        """
+        now = _read(torch.default_generator)
+        with self._as_first_site(), suppress(*_MISFITS):
+            global_states, own_states, _ = _parse(text)
+            if restored is not None:
+                earlier = restored.numpy().tobytes().hex()
+                advanced = earlier != global_states[0] and _repeat_draws(earlier, now, global_states[0])
+                global_states[0] = advanced or now
+            _write_all(self._global, global_states)
+            _write_all([] if is_in_pass else self._list_own(), own_states)
+
+    def _write_text(self, text: str) -> None:
+        with suppress(*_MISFITS):
+            global_states, own_states, epochs = _parse(text)
+            _write_all(self._global, global_states)
             _write_all(self._list_own(), own_states)
-            for counter, epoch in zip(self._list_counters(), epochs if with_epochs else (), strict=False):
+            for counter, epoch in zip(self._list_counters(), epochs, strict=False):
                 if counter.epoch != epoch:
                     counter.set_epoch(int(epoch))
 
     @contextmanager
     def loading(self) -> Iterator[None]:
         """Give the global generators the pass's state for the duration of the context."""
-        with exclusive(nullcontext()):
+        with self._as_first_site():
             site_states = list(map(_read, self._global))
             apart = [number for number, state in enumerate(site_states) if state != self._private[number]]
             for number in apart:
@@ -90,6 +157,26 @@ class PassState:
                 self._private = list(map(_read, self._global))
                 for number in apart:
                     _write(self._global[number], site_states[number])
+
+
+def _parse(text: str) -> Any:
+    return json.loads(zlib.decompressobj().decompress(base64.b64decode(text), _MAX_BYTES))
+
+
+def _repeat_draws(earlier: str, now: str, state: str) -> str | None:
+    """Return `state` after the few draws that lead torch's generator from `earlier` to `now`, or None if none do."""
+    generator = torch.Generator()
+
+    def draw(start: str, count: int) -> Tensor:
+        _write(generator, start)
+        return torch.randint(1 << 16, [count], generator=generator, device="cpu")  # Each takes one word of 32 bits.
+
+    windows = draw(earlier, _MAX_DRAWS + _MATCHED_DRAWS).unfold(0, _MATCHED_DRAWS, 1)
+    counts = (windows == draw(now, _MATCHED_DRAWS)).all(1).nonzero()
+    if not len(counts):
+        return None
+    draw(state, int(counts[0]))
+    return str(_read(generator))
 
 
 def _read(generator: Any) -> Any:

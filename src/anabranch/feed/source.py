@@ -21,7 +21,7 @@ from torch.utils.data import (
 
 from anabranch.feed import loaders
 from anabranch.feed.loaders import find_length, get_loader_options, iter_samplers, list_seed_names
-from anabranch.feed.pass_state import PassState
+from anabranch.feed.pass_state import JobGenerators, PassState
 from anabranch.seeding import get_script_seed, private_generators, seed_global_generators
 
 _PLAIN_SAMPLERS = (SequentialSampler, RandomSampler, SubsetRandomSampler, WeightedRandomSampler, DistributedSampler)
@@ -160,13 +160,13 @@ class ExampleSource:
         for divided, whole in zip(_list_distributed(original), _list_distributed(self._sampler), strict=False):
             whole.epoch = divided.epoch
 
-    def make_pass_state(self) -> PassState:
-        """Return the random state on which the order of `iter_own_pass` depends."""
+    def make_pass_state(self, job: JobGenerators | None = None) -> PassState:
+        """Return the random state on which the order of `iter_own_pass` depends, with the generators of any `job`."""
         if self.is_stream:
-            return PassState([self.loader if self.is_opaque else self._inner], is_plain=False)
+            return PassState([self.loader if self.is_opaque else self._inner], is_plain=False, job=job)
         # The dataset may draw for each example, and each site loads other ones.
         is_plain = type(self._sampler) in _PLAIN_SAMPLERS
-        return PassState([self._inner.generator, self._sampler], is_plain=is_plain, avoided=self.dataset)
+        return PassState([self._inner.generator, self._sampler], is_plain=is_plain, avoided=self.dataset, job=job)
 
     def iter_own_pass(self, *, is_first: bool) -> Iterator[Any]:
         """Like `iter_pass`, with the draws and the order of `iter(loader)`, in the `is_first` pass or a later one."""

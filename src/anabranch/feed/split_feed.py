@@ -85,6 +85,8 @@ class SplitFeed(Feed):
         weights: The owner of the gradients' weights.
         measured: What the job knows of its training.
         notes: The random states of its passes, and what else its sites have agreed on.
+        can_rewind: Whether a user's own loop can get the batches of its present step again.
+        restart: Function that computes the present step of a trainer from its start, if that is possible.
     """
 
     def __init__(
@@ -125,6 +127,9 @@ class SplitFeed(Feed):
         self.state = torch.zeros(1, 1, len(Recipe._fields), dtype=torch.int64, device="cpu")
         self.recipe: Recipe | None = None
         self.first: FirstSite | None = None
+        self.can_rewind = False
+        self.restart: Callable[[], object] | None = None
+        self._order: JobOrder | None = None  # that of the last batch
         self._seed = zlib.crc32(sites.membership.name.encode()) if sites else 0
         self._unused_parts: int | None = None  # those that a user's own loop has read, less its steps
         self._is_in_part = False
@@ -374,6 +379,7 @@ class SplitFeed(Feed):
 
     def _mark_batch(self, order: JobOrder) -> None:
         """Let the next round show whether the sites had the same batch."""
+        self._order = order
         if self._sites and len(self._sites.membership.members) > 1:
             self._sites.steps.last_batch = order.mark()
 
@@ -419,6 +425,7 @@ class SplitFeed(Feed):
             yield
         finally:
             self._is_in_part = False
+            self.notes.generators.follow()
 
     def begin_step(self, *, overflow: bool) -> None:
         """Complete the gradient of the step that now begins, and count it. It must have a part of the job's batch."""
@@ -570,7 +577,7 @@ class SplitFeed(Feed):
             except (MemoryError, RuntimeError) as error:
                 if not (is_out_of_memory(error) and loader.can_shrink):
                     raise
-            self._discard_step()  # Only now has the error let go of the activations.
+            self._discard_gradients()  # Only now has the error let go of the activations.
             loader.shrink()
             size = format_count(loader.capacity.microbatch, "example")
             notice(f"This site has run out of memory, and now computes at most {size} at once. The batch stays whole.")
@@ -583,9 +590,21 @@ class SplitFeed(Feed):
             remedy = f"It now computes at most {format_count(loader.capacity.microbatch, 'example')} at once."
         self._warn(f"This site's GPU has spilled into system memory, which is slow. {remedy}")
 
-    def _discard_step(self) -> None:
-        self._has_part = False
-        self.weights.end_step()
+    @property
+    def can_repeat(self) -> bool:
+        return self.can_rewind or self.can_recompute
+
+    @property
+    def can_recompute(self) -> bool:
+        return self.restart is not None
+
+    def recompute(self) -> None:
+        assert self.restart is not None
+        self._discard_gradients()
+        self.restart()
+
+    def _discard_gradients(self) -> None:
+        self.discard_step()
         self._module.zero_grad(set_to_none=True)
 
     def count_part(self, part: StepPart) -> None:
@@ -606,12 +625,20 @@ class SplitFeed(Feed):
             self.begin_microbatch(part.microbatches[0])
             self._losses.begin_part(part)
 
-    def end_step(self) -> None:
-        """Leave the gradients alone until the next microbatch, and report a new share."""
+    def discard_step(self) -> None:
         self._has_part = False
+        self.can_rewind = False  # A further step on this part could not be repeated by itself.
         self.weights.end_step()
         if self._losses:
             self._losses.end_step()
+
+    def end_step(self) -> None:
+        """Leave the gradients alone until the next microbatch, and report a new share."""
+        self.discard_step()
+        if self._order:
+            self._order.end_step()
+        if not self._is_in_part:
+            self.notes.generators.follow()
         self._report_share()
         self._report_other_data()
 

@@ -4,6 +4,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from types import FrameType
 
 from anabranch.hosted.site import process
@@ -14,25 +15,56 @@ _PATIENCE_SECONDS = 3.0  # A site that takes longer waits for the others, and sa
 
 
 class PatientHandler:
-    """A handler of signals that calls `act` as soon as no update of the weights is half done."""
+    """A handler of signals that calls `act` as soon as no update of the weights is half done.
+
+    The site first finishes its exact step, unless that takes the heartbeat's timeout or a second signal arrives.
+    """
 
     def __init__(self, act: Callable[[int, FrameType | None], object]) -> None:
         self._act = act
+        self._step: int | None = None  # the one to finish
+        self._step_deadline = 0.0
         self._deadline: float | None = None
         self._timer: threading.Timer | None = None
+        self._is_retry = False
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         """Act now, or have the signal `number` sent again."""
-        if self._timer:
+        from anabranch.sites import read_heartbeat_seconds  # The launcher's hook loads this module in every process.
+
+        now = time.monotonic()
+        if self._timer is None:
+            self._step = process.find_open_step()
+            self._step_deadline = now + read_heartbeat_seconds()
+        else:
             self._timer.cancel()
-        self._deadline = self._deadline or time.monotonic() + _PATIENCE_SECONDS
-        if process.can_save() or time.monotonic() > self._deadline:
-            self._deadline = None
-            self._act(number, frame)
-            return
-        self._timer = threading.Timer(_RETRY_SECONDS, signal_self, [number])
-        self._timer.daemon = True
-        self._timer.start()
+            if not self._is_retry or now > self._step_deadline or process.find_open_step() != self._step:
+                self._step = None
+        self._is_retry = False
+        if self._step is None:
+            self._deadline = self._deadline or now + _PATIENCE_SECONDS
+            if process.can_save() or now > self._deadline:
+                self._deadline = None
+                self._timer = None
+                self._act(number, frame)
+                return
+        self._timer = _call_later(_RETRY_SECONDS, partial(self._retry, number))
+
+    def _retry(self, number: int) -> None:
+        self._is_retry = True
+        signal_self(number)
+
+
+def signal_later(number: int, seconds: float) -> threading.Timer:
+    """Send this process the signal `number` after that many `seconds`, unless the result is canceled."""
+    return _call_later(seconds, partial(signal_self, number))
+
+
+def _call_later(seconds: float, function: Callable[[], object]) -> threading.Timer:
+    timer = threading.Timer(seconds, function)
+    timer.daemon = True
+    timer.start()
+    return timer
 
 
 def delay_interrupts() -> Callable[[], None]:

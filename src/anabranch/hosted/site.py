@@ -14,7 +14,7 @@ from anabranch.utils.files import write_json
 from anabranch.utils.launch_info import HOSTED, get_launcher_rank, is_hosted
 from anabranch.utils.platforms import delete_tree
 
-Event = Literal["python", "joined", "refused", "checked", "lacks seeds", "counts batches", "unfinished"]
+Event = Literal["python", "joined", "refused", "checked", "lacks seeds", "counts batches", "unfinished", "unsaved"]
 
 NOT_JOINED = 3
 """The launcher's exit code after a command that has succeeded, or has trained, without being a site."""
@@ -35,6 +35,7 @@ OutputRule = Literal["set aside", "continue", "extend"]
 
 _OUTPUTS = "outputs.json"
 _CONSENT = "consent.json"
+_LINEAGE = "lineage.json"
 _FORMAT = 1  # of the site's notes
 _KEPT_CHECKPOINTS = 10
 _LEFTOVERS = "leftovers"
@@ -190,6 +191,17 @@ class HostedSite:
         """Replace what `read_consent` returns, for all trainings of the job. A running site soon sees that."""
         write_json(Path(self.folder, _CONSENT), {"format": _FORMAT, "value": consent})
 
+    def read_lineage(self) -> "Lineage | None":
+        """Return the identity of the site's job and its hosts, if a site has taken the job over."""
+        match _read_note(Path(self.folder, _LINEAGE)):
+            case [str() as origin, list() as hosts] if origin:
+                return Lineage(origin, hosts)
+        return None
+
+    def write_lineage(self, lineage: "Lineage") -> None:
+        """Replace what `read_lineage` returns. An empty origin stands for a job that has its first host."""
+        write_json(Path(self.folder, _LINEAGE), {"format": _FORMAT, "value": lineage})
+
     def read_saved(self) -> "Saved | None":
         """Return the last checkpoint of the site's latest training, or None if its program does not tell."""
         notes = {int(x): path for path in Path(self.folder).glob("saved-*.json") if (x := path.stem[6:]).isdecimal()}
@@ -238,6 +250,13 @@ class Saved(NamedTuple):
     path: str
 
 
+class Lineage(NamedTuple):
+    """The `origin` and the `hosts` of a job, as its `Offer` has them."""
+
+    origin: str
+    hosts: Sequence[str]
+
+
 class ClipCall(NamedTuple):
     """A loop's request to clip the gradients of some `parameters` at a `limit`.
 
@@ -270,6 +289,7 @@ class _Process:
         on_clip: Function that makes the clipping calls of a user's own loop, while that is a site.
         on_save: Function that gets what such a script saves in a file, from then on.
         can_save: Function that tells whether the site could be saved if its training ended now.
+        find_open_step: Function that returns the step that the site should finish after a signal, or None.
         end_check: Function that a check calls last, with the steps of the training. It may refuse the job.
     """
 
@@ -285,6 +305,7 @@ class _Process:
     on_clip: Callable[[ClipCall], Any] | None = None
     on_save: Callable[[object], None] | None = None
     can_save: Callable[[], bool] = lambda: True
+    find_open_step: Callable[[], int | None] = lambda: None
     end_check: Callable[[int], None] | None = None
 
     @property
@@ -313,3 +334,16 @@ def note_saved(step: int, path: str | os.PathLike[str]) -> None:
         with suppress(StorageError):
             hosted = HostedSite.read()
             hosted.write_note("saved", Saved(step, hosted.name_path(path)))
+            hosted.withdraw_receipt("unsaved")
+
+
+def note_unsaved() -> None:
+    """Tell the launcher, if this process has one, that a checkpoint has failed."""
+    if is_hosted():
+        HostedSite.read().leave_receipt("unsaved")
+
+
+def list_former_hosts() -> Sequence[str]:
+    """Return the names of the sites from which the job of this process has been taken over."""
+    lineage = HostedSite.read().read_lineage() if is_hosted() else None
+    return lineage.hosts[:-1] if lineage else ()

@@ -21,20 +21,23 @@ class StepNotes(NamedTuple):
         unused: The indices of the parameters without a gradient at any site that counts.
         overflow: Whether a `GradScaler` has found a gradient that is not finite at any site.
         settings: The numbers that may change between steps, such as rates. The oldest site's hold.
-        is_undefined: Whether no site has a finite gradient.
+        is_undefined: Whether the gradient of the whole batch is not finite.
+        is_void: Whether the step must be taken again, with the site's new part of the batch.
     """
 
     unused: Sequence[int] = ()
     overflow: bool = False
     settings: Sequence[float] = ()
     is_undefined: bool = False
+    is_void: bool = False
 
 
 class Contribution(NamedTuple):
     """A site's `gradient` [P] and `notes` for a step. Unless it `is_counted`, the gradient is only memory for the mean.
 
     `examples` is the size of its batch, or 0 for the usual one. A stepper that `checks_gradient` deals with one that is
-    not finite at any site, which is otherwise an error. `overlap_seconds` is that of an `Arrival`.
+    not finite at any site, which is otherwise an error. `overlap_seconds` is that of an `Arrival`. `can_repeat` and
+    `is_missing` are those of `JobSteps.add_part`.
     """
 
     gradient: Tensor
@@ -43,6 +46,8 @@ class Contribution(NamedTuple):
     examples: int = 0
     checks_gradient: bool = False
     overlap_seconds: float = 0.0
+    can_repeat: bool = False
+    is_missing: bool = False
 
 
 class Stepper(Protocol):

@@ -48,6 +48,7 @@ from anabranch.sites import (
     SiteProcesses,
     State,
     find_place,
+    list_faulty,
 )
 from anabranch.strategies.runtime.evaluation_weights import swap_weights
 from anabranch.strategies.runtime.monitor import TaskState
@@ -83,6 +84,7 @@ class ElasticGroup:
         interruption: What a checkpoint needs to know of a round in flight.
         joint: The criterion by which the sites stop the task together, if it has one.
         closing: The end of the job.
+        drop_reasons: Why sites were dropped in the last round, or in the void ones before it.
     """
 
     def __init__(
@@ -115,7 +117,9 @@ class ElasticGroup:
         self._position = torch.tensor(membership.position, device="cpu").view(1, 1, -1)
         self._is_ending = False
         self._has_new_round = False
-        self._left_out = 0  # rounds in a row
+        self._left_out = 0  # steps in a row
+        self.drop_reasons = set[str]()
+        self._void_drop_reasons = set[str]()
 
     def attach(
         self,
@@ -425,16 +429,22 @@ class ElasticGroup:
     def accept_round(self, pending: Round, weight: float, *, is_skipped: bool = False) -> None:
         """Follow a committed round with that mean `weight`, which may be 0 only if it `is_skipped` by all sites."""
         last = self.membership.last
-        self._left_out = self._left_out + 1 if self.membership.is_left_out and weight else 0
+        is_void = last is not None and last.is_void
+        self.drop_reasons = self._void_drop_reasons | set(last.dropped.values() if last else ())
+        self._void_drop_reasons = self.drop_reasons if is_void else set()
+        if last and self.membership.settings.site in list_faulty(last.arrivals, last.weights):
+            self._left_out += 1
+        elif not (is_void or (last and any(arrival.role for arrival in last.arrivals.values()))):
+            self._left_out = self._left_out + 1 if self.membership.is_left_out and weight else 0
         if not (weight or is_skipped):
             raise _make_divergence_error("The updates of all sites were", self._task.steps)
         if self._left_out > _MAX_LEFT_OUT:
             raise _make_divergence_error(f"The last {self._left_out} updates of this site were", self._task.steps)
-        if last:  # A loop of the user's has not advanced its schedule in skipped steps.
+        if last and not is_void:  # A loop of the user's has not advanced its schedule in skipped steps.
             self.learning_rate = max(last.arrivals.values(), key=lambda arrival: arrival.share).rate
             place = find_place(last.arrivals.values())
             self.loop.follow_place(self.steps.to_task_step(last.step), place, is_member=not pending.replay)
-        if self.is_exact:
+        if self.is_exact and not is_void:
             self._position_before_step = self._position.clone()
         self._position.view(-1).copy_(torch.tensor(self.membership.position, device="cpu"))
         self._has_new_round = True

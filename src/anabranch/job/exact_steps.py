@@ -7,7 +7,8 @@ A site whose loss is a mean over n examples or tokens, with the gradient g and t
     3  clip the result, and step the optimizer
 
 Without a codec, that is the step of one site on all those examples (Goyal et al. 2017, equation 4). A site without
-examples of its own takes the step too, and so does a newcomer for each round that it has missed.
+examples of its own takes the step too, and so does a newcomer for each round that it has missed. If the round lacks
+a sound part of the batch, it changes nothing, and the step is taken again (`sites/log/whole_steps.py`).
 """
 
 from collections.abc import Callable
@@ -17,6 +18,7 @@ import torch
 from torch import Tensor
 from torch.autograd.profiler import record_function
 
+from anabranch.comm.compression import NONE
 from anabranch.job.contribution import Contribution, NotesExchange, StepNotes
 from anabranch.job.early_gradient import EarlyGradient
 from anabranch.job.elastic_group import ElasticGroup
@@ -35,7 +37,8 @@ class Outcome(Enum):
     """The result of a step's round, which is the same at all sites."""
 
     MEAN = auto()  # The sites have a mean gradient.
-    VOID = auto()  # A scaler has overflowed, or the job ends before this step.
+    VOID = auto()  # The round lacks a sound part of the batch, so the step is taken again.
+    SKIPPED = auto()  # A scaler has overflowed, or the job ends before this step.
     EMPTY = auto()  # No site had examples.
     UNDEFINED = auto()  # No site had a finite gradient.
 
@@ -57,6 +60,7 @@ class ExactSteps:
         self._task = task
         self._sites = sites
         self._span = span
+        self._get_compress = get_compress
         self._exchange = GradientExchange(sites.membership, span, residual, get_compress)
         self._has_reported_refresh = False
 
@@ -70,6 +74,8 @@ class ExactSteps:
 
     def average(self, own: Contribution) -> tuple[Tensor | None, StepNotes]:
         """Run the step's round. Return the mean in the memory of the `own` gradient or None, and the notes of all.
+
+        If those say that the step `is_void`, it has not begun, and the site has its part for the next attempt.
 
         Raises:
             Rejoined: The others have continued without this site, and have sent their state.
@@ -99,8 +105,9 @@ class ExactSteps:
         with record_function("anabranch::seal"):  # 1
             sealed = self._exchange.seal(own.gradient)
             work = sites.steps.describe_step(taken, own.examples, is_counted=own.is_counted)
+            arrival = sites.describe_arrival(taken + 1, work)._replace(overlap_seconds=own.overlap_seconds)
             proposal = Proposal(
-                sites.describe_arrival(taken + 1, work)._replace(overlap_seconds=own.overlap_seconds),
+                sites.steps.add_part(arrival, can_repeat=own.can_repeat, is_missing=own.is_missing),
                 len(self._span),
                 (),
                 sealed.exchange,
@@ -109,6 +116,8 @@ class ExactSteps:
                 refresh=self._find_refresh,
             )
             proposal = sites.complete_proposal(proposal, self._span, len(own.gradient), sealed.sums)
+            if not proposal.arrival.weight and self._may_send_undefined(own):
+                proposal = proposal._replace(arrival=proposal.arrival._replace(weight=1, is_undefined=1))
         with record_function("anabranch::commit"):
             pending = sites.submit(proposal)
             parts, weight = sites.wait_for_commit(pending)
@@ -117,13 +126,24 @@ class ExactSteps:
         outcome = _find_outcome(membership.last, notes)
         # Unless the stepper deals with an undefined gradient, `accept_round` raises an error for it.
         is_undefined = outcome is Outcome.UNDEFINED and own.checks_gradient
-        sites.accept_round(pending, weight, is_skipped=is_undefined or outcome in (Outcome.VOID, Outcome.EMPTY))
+        sites.accept_round(pending, weight, is_skipped=is_undefined or outcome not in (Outcome.MEAN, Outcome.UNDEFINED))
+        if outcome is Outcome.VOID:
+            sites.steps.discard_step()
+            sites.follow_commit()
         if outcome is not Outcome.MEAN:
-            return None, notes._replace(is_undefined=is_undefined)
+            return None, notes._replace(is_undefined=is_undefined, is_void=outcome is Outcome.VOID)
         with record_function("anabranch::store"):  # 2
             self._exchange.store(sealed, parts, weight)
         # A site that has left its job has no commit, and must not move away from the job's last weights.
-        return own.gradient if membership.last else None, notes
+        if membership.last is None:
+            return None, notes
+        return own.gradient, notes._replace(is_undefined=any(x.is_undefined for x in membership.last.arrivals.values()))
+
+    def _may_send_undefined(self, own: Contribution) -> bool:
+        """Return whether the `own` gradient counts although it is not finite, so that all loops get it as one would."""
+        share = self._sites.steps.share
+        has_whole_batch = share is not None and share.fraction == 1 and own.is_counted
+        return has_whole_batch and own.checks_gradient and self._get_compress() == NONE  # It would spoil a residual.
 
     def _find_refresh(self, mesh: Mesh) -> dict[str, Tensor]:
         """Return what gives this site the weights of the oldest again. It runs in the round's thread."""
@@ -155,8 +175,10 @@ class ExactSteps:
 def _find_outcome(commit: Commit | None, notes: StepNotes) -> Outcome:
     if commit is None:
         return Outcome.MEAN
-    if notes.overflow or find_ending(commit) is Ending.AT_ONCE:
+    if commit.is_void:
         return Outcome.VOID
+    if notes.overflow or find_ending(commit) is Ending.AT_ONCE:
+        return Outcome.SKIPPED
     if not any(arrival.share for arrival in commit.arrivals.values()):
         return Outcome.EMPTY
     return Outcome.MEAN if any(commit.weights.values()) else Outcome.UNDEFINED

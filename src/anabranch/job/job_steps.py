@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from anabranch.sites import REGULAR, Arrival, Commit, Membership, StepClock, locate_share, plan_division
+from anabranch.sites import REGULAR, Arrival, Commit, Membership, Repeat, StepClock, locate_share, plan_division
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.utils.notices import notice
 from anabranch.utils.shares import Ending, Parts
@@ -72,6 +72,9 @@ class JobSteps:
         self._membership = membership
         self.skips_idle = skips_idle
         self._arrivals: Mapping[str, Arrival] = {}  # those from which the present shares follow
+        self._repeat: Repeat | None = None  # of the step of those, if their round was void
+        self._divided = 0  # the examples that all sites take
+        self._role = 0
         self._is_batch_smaller = False
         self.begin_task(0, 0)
 
@@ -140,6 +143,7 @@ class JobSteps:
         job = self._membership.job
         if not self.share:
             return
+        self._repeat = None
         if not job or due_job_step:
             self._arrivals = {}
         elif job.last and job.last.arrivals.keys() & set(job.members):
@@ -167,6 +171,13 @@ class JobSteps:
             self._clock.forget_rounds(steps)
         if not is_skipped:
             self.poll(steps)
+
+    def discard_step(self) -> None:
+        """Forget the counts and the time of a void step, which the site takes again even if it was late for it."""
+        self._step_items = None
+        self._step_terms = None
+        self._due_step = 0
+        self._clock.restart()
 
     def count_items(self, items: float, *, is_total: bool = False) -> None:
         """Note that the loss of the present step is a mean over that many more `items`, such as tokens.
@@ -234,6 +245,17 @@ class JobSteps:
         """Return the work of the exact step that follows `steps` steps, on some `examples`, or 0 for the usual ones."""
         return self._weigh_step(self.end_round(None, steps), examples, *self.step_count, is_counted=is_counted)
 
+    def add_part(self, arrival: Arrival, *, can_repeat: bool, is_missing: bool) -> Arrival:
+        """Return the `arrival` of an exact step with the place of the site's part, if the job splits its batches.
+
+        A part `is_missing` if the site has not been in time to compute it.
+        """
+        if not self.share:
+            return arrival
+        first = -1 if is_missing else self.share.positions.start
+        can_repeat |= not arrival.share  # Only a loop that has trained on the batch knows that.
+        return arrival._replace(first=first, divided=self._divided, role=self._role, can_repeat=float(can_repeat))
+
     def preview_step(self, items: float | None, terms: float | None) -> Work:
         """Return what `describe_step` will tell of the site's weight, if the step ends with that `step_count`."""
         work = Work(1.0, len(self.share.positions) if self.share else self.batch, 0.0)
@@ -262,6 +284,7 @@ class JobSteps:
     def _divide_after(self, commit: Commit | None) -> None:
         site = self._membership.settings.site
         self._arrivals = commit.arrivals if commit else {site: self._describe_untimed(site)}
+        self._repeat = commit.repeat if commit else None
 
     def _describe_untimed(self, site: str) -> Arrival:
         return Arrival(0, REGULAR, 1, max_share=self._membership.board.get_max_share(site))
@@ -272,12 +295,16 @@ class JobSteps:
         assert share is not None
         site = self._membership.settings.site
         counts, parts, wants_parts = plan_division(share.batch, self._arrivals, share.least, share.unit)
+        repeat = self._repeat or Repeat()
+        counts = dict(repeat.counts or counts)
         positions = locate_share(counts, site)
-        self._report_smaller_batch(sum(counts.values()), share.batch)
+        divided = sum(counts.values())
+        self._report_smaller_batch(divided, share.batch)
         active = [each for each, count in counts.items() if count]
         before = active.index(site) if positions else 0
         is_whole = all(count % share.unit == 0 for count in counts.values())
-        return positions.start, positions.stop, before, len(active), is_whole, parts.value, wants_parts
+        role = repeat.roles.get(site, 0)
+        return positions.start, positions.stop, before, len(active), divided, role, is_whole, parts.value, wants_parts
 
     def _report_smaller_batch(self, taken: int, batch: int) -> None:
         was_smaller = self._is_batch_smaller
@@ -289,12 +316,23 @@ class JobSteps:
             )
 
     def _move_share(
-        self, start: int, stop: int, before: int, sites: int, is_whole: int, parts: int, wants_parts: int
+        self,
+        start: int,
+        stop: int,
+        before: int,
+        sites: int,
+        divided: int,
+        role: int,
+        is_whole: int,
+        parts: int,
+        wants_parts: int,
     ) -> None:
         assert self.share is not None
         positions = range(start, stop)
         if len(positions) != len(self.share.positions):
             self._clock.resize(len(self.share.positions))
+        self._divided = divided
+        self._role = role
         self.share.positions = positions
         self.share.place = (before, sites)
         self.share.is_whole = bool(is_whole)

@@ -1,8 +1,10 @@
 """The one place that assembles a site, for `train`, `fit` and `spread` alike."""
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import NamedTuple
 
+from anabranch.hosted.site import list_former_hosts
 from anabranch.sites import (
     Coordinator,
     JobDefinition,
@@ -76,7 +78,7 @@ def open_site(
         preparation=definition.preparation,
         may_start=may_start,
         start_sites=start_sites or 1,
-        history=history or SiteHistory(),
+        history=replace(history or SiteHistory(), gone=list_former_hosts()),
         max_share=max_share,
     )
     # If this site starts the job, its token becomes the job's ID.

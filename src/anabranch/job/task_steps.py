@@ -38,13 +38,17 @@ def train_site(strategy: Allreduce | Auto, task: Task, sites: ElasticGroup, comm
             "steps, whose result is close to that of one machine."
         )
     for batches in task.epochs(comm, stepwise=True):
-        while steps.exact and (batch := next(batches, None)) is not None:
+        batch = None
+        while steps.exact and (batch := batch if stepper.is_void else next(batches, None)) is not None:
             sites.catch_up()
+            if stepper.is_void and task.shard.share:
+                batch = task.shard.share.read_again()
             if steps.local:  # The site has entered alone, and has chosen local steps for a newcomer.
                 batches = chain([batch], batches)
                 break
             step = stepper.take_step(batch, steps.exact)
-            steps.end_exact_step()
+            if not stepper.is_void:
+                steps.end_exact_step()
             if step:
                 yield step
         if steps.local:
@@ -54,11 +58,12 @@ def train_site(strategy: Allreduce | Auto, task: Task, sites: ElasticGroup, comm
 
 
 class TaskStepper:
-    """The `Stepper` of a `task` with that `optimizer`."""
+    """The `Stepper` of a `task` with that `optimizer`. A step that `is_void` must be taken again."""
 
     needs_exact = False
 
     def __init__(self, task: Task, sites: ElasticGroup, optimizer: FlatOptimizer) -> None:
+        self.is_void = False
         self._task = task
         self._steps = sites.steps
         self._optimizer = optimizer
@@ -68,13 +73,14 @@ class TaskStepper:
     def take_step(self, batch: Batch, exact: ExactSteps) -> Step | None:
         """Take the step on `batch` together with the other sites. Return it if this site has had examples."""
         task = self._task
-        if self._steps.has_examples and not self._steps.is_late(task.steps):
-            loss, own = self._compute(batch)
-            self._update(*exact.average(own))
+        loss, own = self._compute(batch)
+        mean, notes = exact.average(own)
+        self.is_void = notes.is_void
+        if self.is_void:
+            return None
+        self._update(mean, notes)
+        if own.is_counted:
             return task.step(loss, batch)
-        notes = StepNotes(settings=self._optimizer.list_settings())
-        own = Contribution(torch.zeros_like(task.objective.weights), notes, is_counted=False)
-        self._update(*exact.average(own))
         self._optimizer.take_norm()
         task.skip()
         return None
@@ -84,13 +90,17 @@ class TaskStepper:
 
     def _compute(self, batch: Batch) -> tuple[float, Contribution]:
         objective = self._task.objective
+        is_late = self._steps.is_late(self._task.steps)
+        if is_late or not self._steps.has_examples:
+            notes = StepNotes(settings=self._optimizer.list_settings())
+            return 0.0, Contribution(torch.zeros_like(objective.weights), notes, is_counted=False, is_missing=is_late)
         loss, gradient = objective.gradient(batch)
         if self._counted:
             self._steps.count_items(self._counted.count(batch))
         share = self._steps.share
         examples = len(share.positions) if share and share.has_microbatches else len(batch)  # Those count equally.
         notes = StepNotes(objective.unused() or (), settings=self._optimizer.list_settings())
-        return loss, Contribution(gradient, notes, is_counted=True, examples=examples)
+        return loss, Contribution(gradient, notes, is_counted=True, examples=examples, can_repeat=True)
 
     def _update(self, mean: Tensor | None, notes: StepNotes) -> None:
         if mean is None:

@@ -221,7 +221,7 @@ class Tuner(Chooser):
         self._review.conditions = conditions._replace(
             may_be_exact=is_exact, has_different_data=has_different_data(commit.arrivals.values())
         )
-        if is_exact and not conditions.must_be_exact and DIFFERENT_WEIGHTS in commit.dropped.values():
+        if is_exact and not conditions.must_be_exact and DIFFERENT_WEIGHTS in self._sites.drop_reasons:
             self._reason = "because the same gradients have given them different weights"
             return choose_probe(conditions.weights, self._given)
         members = set(commit.arrivals)

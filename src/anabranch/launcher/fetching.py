@@ -81,17 +81,17 @@ def fetch_command(relay: Relay, site: SiteFolder, offer: Offer, *, is_agreed: bo
     folder = site.files if offer.files else Path()
     is_sent = "/" in offer.command[0]
     program = [] if is_sent else _find_program(offer.command[0])  # A missing one needs no question.
-    _ask(site, offer, is_agreed=is_agreed)
+    _ask(relay.token, site, offer, is_agreed=is_agreed)
     download(relay, site, offer.files, offer.folders)
     program = program or _find_program(str((folder / offer.command[0]).absolute()))
     return [*program, *offer.command[1:]], folder
 
 
-def _ask(site: SiteFolder, offer: Offer, *, is_agreed: bool) -> None:
+def _ask(token: Token, site: SiteFolder, offer: Offer, *, is_agreed: bool) -> None:
     record = site.path / "agreed"
     earlier = b""
     with suppress(FileNotFoundError):
-        earlier = record.read_bytes()
+        earlier = b"" if site.has_other_coordinator(token) else record.read_bytes()
     if earlier == offer.digest.encode():
         return
     if earlier:
@@ -113,13 +113,17 @@ def _ask(site: SiteFolder, offer: Offer, *, is_agreed: bool) -> None:
     say("The host's command is:", command)
     if len(command) > _LONG_CHARACTERS:
         say(f"That command has {len(command):,} characters. Read all of it. It begins:", command[:_SHOWN_CHARACTERS])
-    if not is_agreed:
-        if not (sys.stdin and sys.stdin.isatty()):
-            raise UsageError("There is no terminal in which to ask. To run that command, pass --yes.")
-        print("Run it? [y/N] ", end="", file=sys.stderr, flush=True)
-        if sys.stdin.readline().strip().lower() not in ("y", "yes"):
-            raise UsageError("Nothing was fetched or run. To run a command of your own, add it after two dashes.")
+    if not (is_agreed or confirm("Run it?", "run that command")):
+        raise UsageError("Nothing was fetched or run. To run a command of your own, add it after two dashes.")
     write_bytes(record, offer.digest.encode())
+
+
+def confirm(question: str, action: str) -> bool:
+    """Return whether the user agrees to the `question`. Without a terminal, say that --yes allows the `action`."""
+    if not (sys.stdin and sys.stdin.isatty()):
+        raise UsageError(f"There is no terminal in which to ask. To {action}, pass --yes.")
+    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
+    return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
 def _find_program(name: str) -> list[str]:

@@ -10,6 +10,7 @@
 .anabranch/job-N/NAME/saved/        its checkpoints, if its program has no place for them
 .anabranch/NAME-HASH/               the same for a site of `join`
 .anabranch/NAME-HASH/run.json       the command of that site's unfinished job, and any offer
+.anabranch/NAME-HASH/lineage.json   the identity and the hosts of that job, once a site has taken it over
 """
 
 import hashlib
@@ -25,16 +26,16 @@ from typing import Any, Literal, NamedTuple
 
 from anabranch import __version__
 from anabranch.errors import UsageError
-from anabranch.hosted.site import COPIES, SEEDS, STATE_FOLDER, HostedSite, OutputRule
-from anabranch.sites import KeyFolder, Offer, SharedFiles, Token
+from anabranch.hosted.site import COPIES, SEEDS, STATE_FOLDER, HostedSite, Lineage, OutputRule
+from anabranch.migrations.launcher import JOB_FORMAT, upgrade_job_record
+from anabranch.sites import KeyFolder, Offer, SharedFiles, Token, read_token
 from anabranch.utils.files import storage_error, write_json
 from anabranch.utils.launch_info import HOST
 from anabranch.utils.platforms import delete_file, delete_tree, rename, try_lock
 
 ROOT = Path(STATE_FOLDER)
 
-_JOB_FORMAT = 4  # Format 1 had no measurements, 2 no seeds and no variables, and 3 no progress.
-_OFFER_FORMAT = 3  # Format 1 had no seeds, no variables and no fingerprint, and 2 no withdrawn paths.
+_OFFER_FORMAT = 4  # Format 1 had no seeds, variables or fingerprint, 2 no withdrawn paths, and 3 no origin.
 _PRIVATE_FOLDER = 0o700
 _PRIVATE_FILE = 0o600
 
@@ -63,7 +64,7 @@ class JobRecord:
         sites: The names of the sites that have trained.
         saved: The step of each site's last checkpoint, as far as it has reported that.
         site_name: The name of the host's site, which stays a friend's after --take-over.
-        site_folder: In that case, the absolute path of the folder that this site has had.
+        site_folder: In that case, the folder that this site has had, as seen from the working folder.
     """
 
     command: list[str] = field(default_factory=list)
@@ -110,6 +111,9 @@ class SiteFolder:
     @classmethod
     def of_token(cls, token: Token) -> "SiteFolder":
         """Return the folder of the site that joins with `token`."""
+        for site in cls.list_unfinished():  # After a take-over, it keeps the folder of its earlier token.
+            if (own := site.read_token()) and (own.name, own.fingerprint) == (token.name, token.fingerprint):
+                return site
         name = re.sub(r"[^\w-]", "-", token.name)[:40]
         return cls(ROOT / f"{name}-{hashlib.sha256(token.fingerprint + token.name.encode()).hexdigest()[:8]}")
 
@@ -119,6 +123,27 @@ class SiteFolder:
         outer = cls(Path("..", ROOT, Path.cwd().name.removeprefix("job-")))
         sites = [*(cls(path.parent) for path in sorted(ROOT.glob("*/site.token"))), outer]
         return [site for site in sites if site.token_file.is_file()]
+
+    @classmethod
+    def list_unfinished(cls) -> list["SiteFolder"]:
+        """Return the sites that have joined in the working folder, and whose jobs have not finished."""
+        return [cls(path.parent) for path in sorted(ROOT.glob("*/run.json"))]
+
+    def read_token(self) -> Token | None:
+        """Return the token with which the site has last joined, unless that is missing or damaged."""
+        with suppress(UsageError, OSError):
+            return read_token(token_file=str(self.token_file))
+        return None
+
+    def has_other_coordinator(self, token: Token) -> bool:
+        """Return whether the site has last joined a coordinator with another certificate than that of `token`."""
+        own = self.read_token()
+        return own is not None and own.fingerprint != token.fingerprint
+
+    def read_lineage(self) -> Lineage:
+        """Return the identity and the hosts of the job that the site has joined."""
+        token = self.read_token()
+        return self.describe("").read_lineage() or Lineage(token.fingerprint.hex() if token else "", [HOST])
 
     @property
     def token_file(self) -> Path:
@@ -250,7 +275,7 @@ class JobFolder:
 
     def get_own_site(self, record: JobRecord) -> SiteFolder:
         """Return the folder of the host's site, which by the job's `record` may have been a friend's."""
-        return SiteFolder(Path(record.site_folder)) if record.site_folder else self.get_site()
+        return SiteFolder(Path(record.site_folder).resolve()) if record.site_folder else self.get_site()
 
     def list_sites(self) -> list[SiteFolder]:
         """Return its sites on this machine."""
@@ -261,16 +286,16 @@ class JobFolder:
         path = self.path / "job.json"
         try:
             content = dict(json.loads(path.read_bytes()))
-            if content.pop("format") > _JOB_FORMAT:
+            if content["format"] > JOB_FORMAT:
                 raise UsageError(f"{path} is from a newer release. Upgrade Anabranch, or start another job with --new.")
-            return JobRecord(**content)
+            return JobRecord(**upgrade_job_record(content, Path.cwd().name))
         except (OSError, ValueError, TypeError, KeyError):
             raise UsageError(f"{path} is damaged. Restore it, or start another job with --new.") from None
 
     def write(self, record: JobRecord) -> None:
         """Replace the job's record."""
         _make_private_folder(self.path)
-        write_json(self.path / "job.json", {"format": _JOB_FORMAT, **asdict(record)})
+        write_json(self.path / "job.json", {"format": JOB_FORMAT, **asdict(record)})
 
 
 @lru_cache(maxsize=1)  # Each site keeps asking whether the offer has changed.

@@ -2,12 +2,15 @@
 
 import asyncio
 import math
+import shutil
 import signal
 import threading
 import time
 from contextlib import suppress
+from pathlib import Path
 
 from anabranch.errors import CommunicationError
+from anabranch.hosted.site import HostedSite
 from anabranch.launcher.command import Command, Signals
 from anabranch.launcher.folder import SiteFolder
 from anabranch.launcher.lines import say
@@ -28,13 +31,14 @@ from anabranch.utils.launch_info import JOIN_SECONDS, read_join_seconds
 _POLL_SECONDS = 2.0  # The host's own program takes longer to start.
 _RETRY_SECONDS = 1.0
 _ADVICE_SECONDS = 5.0
+_LEAST_FREE_BYTES = 100_000_000  # A site may not have saved yet.
 
 
-def store_seeds(site: SiteFolder, token: Token) -> None:
-    """Let `site` store the seeds of the job of a `token` from `host`, if that answers. It then starts only once."""
+def find_offer(token: Token) -> Offer | None:
+    """Return the offer of the host of `token`, if that answers."""
     with suppress(DialError):
-        offer = asyncio.run(fetch_offer(Relay(*parse_relay_address(str(token.address)), token)))
-        site.write_seeds(offer.seed, offer.hash_seed)
+        return asyncio.run(fetch_offer(Relay(*parse_relay_address(str(token.address)), token)))
+    return None
 
 
 def await_host(site: SiteFolder, token: Token, signals: Signals) -> str:
@@ -108,10 +112,13 @@ class HostWatch:
             self._away_since = time.monotonic()
         elif time.monotonic() - self._away_since > _ADVICE_SECONDS and command.hosted.has_receipt("unfinished"):
             self._away_since = math.inf
-            say(
-                f"The host does not answer, so this site waits for up to {read_join_seconds():,.0f} s. If the host is "
-                "gone for good, press Ctrl-C. This site then saves, and prints the command that continues the job here."
+            advice = (
+                "If the host is gone for good, press Ctrl-C. This site then saves, and prints the command that "
+                "continues the job here."
             )
+            if command.hosted.has_receipt("unsaved") or not _has_room(command.hosted):
+                advice = "Its disk may be too full for a checkpoint, so free some space before you stop it."
+            say(f"The host does not answer, so this site waits for up to {read_join_seconds():,.0f} s. {advice}")
 
     def close(self) -> None:
         """End the thread."""
@@ -134,3 +141,13 @@ class HostWatch:
         self.visit()
         while not (self._is_outdated or self.is_finished or self._closed.wait(_POLL_SECONDS)):
             self.visit()
+
+
+def _has_room(site: HostedSite) -> bool:
+    """Return whether the disk of the `site` has space for another checkpoint like its last."""
+    saved = site.read_saved()
+    path = Path(saved.path if saved and saved.step else site.folder)
+    with suppress(OSError):
+        size = sum(x.stat().st_size for x in (path, *path.rglob("*")) if x.is_file())
+        return shutil.disk_usage(path).free > max(size, _LEAST_FREE_BYTES)
+    return True

@@ -345,8 +345,9 @@ class _Host:
         return code
 
     def _name_other_sites(self, count: int) -> list[str]:
+        hosts = self._own.read_lineage().hosts if self._record.site_folder else ()  # Nobody waits for a former one.
         names = (f"site{number}" for number in itertools.count(2))
-        return list(itertools.islice((name for name in names if name != self._record.site_name), count))
+        return list(itertools.islice((name for name in names if name not in (self._record.site_name, *hosts)), count))
 
     def _save(self, **changes: Any) -> None:
         self._record = replace(self._record, **changes)

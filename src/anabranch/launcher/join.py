@@ -9,15 +9,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from anabranch.errors import ANY_TOKEN_PREFIX, AnabranchError, CommunicationError, UsageError
+from anabranch.hosted.site import Lineage
 from anabranch.launcher.check import CheckFailed
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command
-from anabranch.launcher.fetching import fetch_command, fetch_data, is_only_data, read_offer
+from anabranch.launcher.fetching import confirm, fetch_command, fetch_data, is_only_data, read_offer
 from anabranch.launcher.folder import SiteFolder, SiteRun, save_token
-from anabranch.launcher.following import HostWatch, await_host, store_seeds
+from anabranch.launcher.following import HostWatch, await_host, find_offer
 from anabranch.launcher.lines import say
 from anabranch.launcher.matching import match_program
 from anabranch.launcher.missing import report_lack
-from anabranch.launcher.succession import advise_take_over
+from anabranch.launcher.succession import advise_take_over, find_earlier_site
 from anabranch.sites import (
     DialError,
     NoAddressAnswers,
@@ -70,12 +71,14 @@ def join_job(token_argument: str, options: JoinOptions, command: Sequence[str]) 
             raise
         token = token.with_address(str(read_addressed_token(str(site.token_file)).address))  # It may return there.
     check_coordinator(token)
+    offer = find_offer(token) if is_hosted else None
+    site = _choose_site(site, token, offer, options)
     with site.locked():
-        _begin_site(site, options)
+        _begin_site(site, offer, options)
         if not is_hosted:
             return _run_site(site, token, options, command)
-        if site.read_seeds() is None:
-            store_seeds(site, token)
+        if offer and site.read_seeds() is None:  # The command then starts only once.
+            site.write_seeds(offer.seed, offer.hash_seed)
         with closing(HostWatch(Relay(*parse_relay_address(str(token.address)), token), site, None)) as watch:
             return _run_site(site, token, options, command, watch=watch)
 
@@ -91,9 +94,18 @@ def _await_host(site: SiteFolder, token: Token) -> str:
         raise
 
 
-def _begin_site(site: SiteFolder, options: JoinOptions) -> None:
+def _choose_site(own: SiteFolder, token: Token, offer: Offer | None, options: JoinOptions) -> SiteFolder:
+    """Return the `own` site of `token`, unless that is new and another here has saved its job under an earlier host."""
+    is_new = not (options.new or own.has_state() or own.is_running())
+    return (find_earlier_site(token, offer) if offer and is_new else None) or own
+
+
+def _begin_site(site: SiteFolder, offer: Offer | None, options: JoinOptions) -> None:
     if options.new or not site.token_file.exists():
         site.forget_job("set aside" if options.new else "continue")
+    hosted = site.describe("")
+    if offer and (offer.origin or hosted.read_lineage()):
+        hosted.write_lineage(Lineage(offer.origin, offer.hosts))
 
 
 def join_offered_job(token: Token, options: JoinOptions, train: Callable[[list[str]], int], *, needs_data: bool) -> int:
@@ -106,9 +118,13 @@ def join_offered_job(token: Token, options: JoinOptions, train: Callable[[list[s
     token = token.with_address(options.join) if options.join else token
     token = token.with_address(options.join if options.join and not site.read_run() else _await_host(site, token))
     relay, offer = read_offer(token)
+    site = _choose_site(site, token, offer, options)
     with site.locked():
-        _begin_site(site, options)
+        _begin_site(site, offer, options)
         if is_only_data(offer):
+            needs_consent = site.has_other_coordinator(token) and site.has_state() and not options.yes
+            if needs_consent and not confirm("Give it to the new host?", "give that state to the new host"):
+                raise UsageError("Nothing was sent. To join without that state, pass --new.")
             arguments = fetch_data(relay, site, offer)
             save_token(token, site.token_file)
             site.write_run(SiteRun(list(offer.command), ".", offer))

@@ -77,6 +77,8 @@ def offer_job(
     old = replace(old, files=[x for x in old.files if not any(map(Path(x.name).is_relative_to, shared.withdrawn))])
     variables = {name: os.environ[name] for name in record.variables if name in os.environ}
     offer = replace(shared.offer, seed=record.seed, hash_seed=record.hash_seed, variables=variables)
+    if lineage := folder.get_own_site(record).describe("").read_lineage():
+        offer = replace(offer, origin=lineage.origin, hosts=lineage.hosts)
     changes = [*_iter_changes(old, offer, has_files=not record.sends_nothing)] if record.seed is not None else []
     if changes and not may_change:
         raise UsageError(

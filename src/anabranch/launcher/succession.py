@@ -1,14 +1,15 @@
-"""`host --take-over`: another site continues a job whose host is gone, from its own checkpoint."""
+"""`host --take-over`: another site continues a job whose host is gone, and its friends bring their checkpoints."""
 
 import os
 from dataclasses import replace
 from pathlib import Path
 
 from anabranch.errors import UsageError
+from anabranch.hosted.site import Lineage
 from anabranch.launcher.command import format_command
 from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder
 from anabranch.launcher.lines import say
-from anabranch.sites import SharedFiles, read_token
+from anabranch.sites import Offer, SharedFiles, Token
 from anabranch.utils.formatting import format_name_list, shell_quote
 
 
@@ -36,23 +37,25 @@ def take_over(name: str) -> tuple[JobFolder, JobRecord]:
         raise UsageError(f"This folder has no site {shell_quote(name)} with an unfinished job. {known}")
     site = sites[name]
     run = site.read_run()
-    token = read_token(token_file=str(site.token_file))
+    token = site.read_token()
     assert run is not None
-    assert token is not None
-    if not site.has_state():
+    if not (token and site.has_state()):
         raise UsageError(f"The site {shell_quote(name)} has saved nothing. Take the job over at a site that has.")
     try:
         os.chdir(site.path.parents[1] / run.folder)
     except OSError:
         raise UsageError(f"The job's files are no longer in {run.folder}. Restore that folder.") from None
     os.environ.update(run.offer.variables if run.offer else {})
+    origin, hosts = site.read_lineage()
+    site.describe("").write_lineage(Lineage(origin, hosts if hosts[-1:] == [token.name] else [*hosts, token.name]))
+    site_folder = Path(os.path.relpath(site.path)).as_posix()
     jobs = JobFolder.list_all()
     for job in jobs:
-        if (record := job.read()).site_folder == str(site.path):
+        if ((record := job.read()).site_folder, record.site_name) == (site_folder, token.name):
             return job, record
     job = JobFolder(jobs[-1].number + 1 if jobs else 1)
     options = site.describe("").read_note("options") or {}
-    record = JobRecord(run.command, "begun", run_name=name, site_name=token.name, site_folder=str(site.path))
+    record = JobRecord(run.command, "begun", run_name=name, site_name=token.name, site_folder=site_folder)
     record = replace(record, **options, **site.read_seeds() or {})
     if run.offer:
         job.write_shared(SharedFiles(run.offer, Path.cwd(), {each.name: 0 for each in run.offer.files}))
@@ -60,6 +63,22 @@ def take_over(name: str) -> tuple[JobFolder, JobRecord]:
     record = replace(record, sends_nothing=not has_files, variables=sorted(run.offer.variables if run.offer else ()))
     say(f"This site is now the host, in {Path.cwd()}. The job has new keys, so the other sites need the new tokens.")
     return job, record
+
+
+def find_earlier_site(token: Token, offer: Offer) -> SiteFolder | None:
+    """Return the idle site here that has saved the job of `offer` under an earlier host than that of `token`."""
+
+    def has_job(site: SiteFolder) -> bool:
+        # Anyone can learn a fingerprint, but only the job's sites know its seed.
+        has_seed = (site.read_seeds() or {}).get("seed") in (None, offer.seed)
+        return site.has_other_coordinator(token) and has_seed and site.read_lineage().origin == offer.origin
+
+    sites = [x for x in SiteFolder.list_unfinished() if offer.origin and has_job(x)]
+    idle = [site for site in sites if site.has_state() and not site.is_running()]
+    site = max(idle, key=lambda site: site.read_saved_step() or 0, default=None)
+    if site:
+        say(f"Another site has taken over the job of {site.path.name} in this folder. {_describe_state(site)}")
+    return site
 
 
 def _describe_state(site: SiteFolder) -> str:

@@ -401,6 +401,7 @@ class Spread:
             if self._checkpoints:
                 self._checkpoints.check_progress()
             if "_progress" in vars(self):
+                self._progress.undo_void_step()
                 self._progress.passes.run_deferred(math.inf)
                 self._progress.end_job()
             if not self._runners[0].has_ended:
@@ -692,6 +693,7 @@ def start_managing(replica: Spread, arguments: "LoopArguments | None", site: "Si
             generators = site.generators
             generators.separate(device, setup.optimizers, progress.workers.process_seed, has_restored_torch=has_resumed)
             progress.separate_noise = generators.keep_apart
+            progress.accept_seeds = generators.accept_seeds
             call_at_end(replica, lambda error: None if error else generators.reunite())
         if site:
             from anabranch.loop.site.unshared import watching_unshared
@@ -716,6 +718,7 @@ def watch_hosted_training(replica: Spread) -> None:
     process.has_trained = True
     process.open_sites += 1
     process.can_save = progress.can_save
+    process.find_open_step = progress.find_open_step
     restore_interrupts = delay_interrupts()
 
     def note_end() -> None:
@@ -726,6 +729,7 @@ def watch_hosted_training(replica: Spread) -> None:
         atexit.unregister(note_end)
         restore_interrupts()
         process.can_save = lambda: True
+        process.find_open_step = lambda: None
         process.open_sites -= 1
         note_end()
         if error is None and progress.has_ended:

@@ -1,8 +1,8 @@
 """The batches that a user's own loop gets, and what happens between two of them. `prepared.py` adds the epochs."""
 
 import math
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -84,12 +84,18 @@ class LoopBatches:
                     own_steps = progress.own_steps
                     with self.standing_at(0, position, ends_pass=bool(order.length and position % order.length == 0)):
                         yield from self._yield_batch(batch, may_alternate=True)
-                    self._count_batch(progress.own_steps - own_steps)
+                    if repeated := self._count_batch(progress.own_steps - own_steps):
+                        position = max(0, position - repeated)
+                        batches = order.iter_batches(0, position)
 
-    def _count_batch(self, steps: int, *, is_spare: bool = False, ends_pass: bool = False) -> None:
+    def _count_batch(self, steps: int, *, is_spare: bool = False, ends_pass: bool = False) -> int:
+        """Count a batch with that many `steps`. Return the number of batches that the loop must get again."""
+        if self._progress.undo_void_step():
+            return self._progress.passes.rewind_step()
         place = self._progress.place
         is_usual = not (is_spare or (place and place.is_astray))
         self._progress.passes.count_batch(steps, is_usual=is_usual, ends_pass=ends_pass)
+        return 0
 
     def find_position(self, turn: int, position: int | None, estimate: Callable[[int], int]) -> int:
         """Return the position of the next batch in the pass `turn`, given the loop's own, or None after a jump.
@@ -102,17 +108,25 @@ class LoopBatches:
             return max(0, place.locate(turn, steps, estimate) if place else estimate(steps))
         return max(0, place.correct(turn, position, steps)) if place else position
 
-    def standing_at(self, turn: int, position: int, *, ends_pass: bool) -> AbstractContextManager[None]:
-        """Return the context in which the loop has the batch before `position` in the pass `turn`."""
+    @contextmanager
+    def standing_at(self, turn: int, position: int, *, ends_pass: bool) -> Iterator[None]:
+        """Wrap the time for which the loop has the batch before `position` in the pass `turn`."""
         progress = self._progress
-        if progress.place is None:
-            return nullcontext()
+        feed = self._setup.split
+        if progress.place is None or feed is None:
+            yield
+            return
         missed = progress.steps - progress.own_steps
         is_early = progress.passes.is_step_early and not ends_pass
-        return progress.place.standing_at(turn, position, lambda: progress.own_steps + missed + 1, is_early=is_early)
+        feed.can_rewind = progress.passes.can_rewind_step(position)
+        try:
+            with progress.place.standing_at(turn, position, lambda: progress.own_steps + missed + 1, is_early=is_early):
+                yield
+        finally:
+            feed.can_rewind = False
 
-    def hand_out(self, batch: Any, *, is_spare: bool = False, ends_pass: bool = False) -> Iterator[Any]:
-        """Yield a `batch` of a prepared loader, and then do what is due between two batches."""
+    def hand_out(self, batch: Any, *, is_spare: bool = False, ends_pass: bool = False) -> Generator[Any, None, int]:
+        """Yield a `batch` of a prepared loader, and do what is due after it. Return how many must be repeated."""
         progress = self._progress
         own_steps = progress.own_steps
         with ExitStack() as stack:
@@ -121,8 +135,9 @@ class LoopBatches:
             stack.enter_context(progress.postponing_after_step())
             yield from self._yield_batch(batch, may_alternate=False)
         progress.take_received()
-        self._count_batch(progress.own_steps - own_steps, is_spare=is_spare, ends_pass=ends_pass)
+        repeated = self._count_batch(progress.own_steps - own_steps, is_spare=is_spare, ends_pass=ends_pass)
         progress.run_postponed()
+        return repeated
 
     def pass_step(self, batches: Iterable[Any]) -> Iterator[Any]:
         """Let a step pass to which the site adds nothing. If the loop must take it, yield `batches` until it has."""
@@ -144,6 +159,9 @@ class LoopBatches:
             self._setup.open_step.sees_batches = progress.is_in_loop_thread
             try:
                 yield from iter_for_loop(batch)
+            except GeneratorExit:  # What follows the loop, such as the step of an epoch's scheduler, must stay.
+                progress.undo_void_step()
+                raise
             finally:
                 self._setup.open_step.sees_batches = False
         progress.end_open_step(may_alternate=may_alternate)

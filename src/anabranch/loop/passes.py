@@ -64,6 +64,16 @@ class Passes:
         if steps:
             self._open_batches = 0
 
+    def can_rewind_step(self, position: int) -> bool:
+        """Return whether a step on the batch before `position` has batches of its own, and all in the present pass."""
+        return self.pace >= 1 and self._open_batches < position
+
+    def rewind_step(self) -> int:
+        """Forget the batches of a void step that the present one has ended, and return their number."""
+        count = self._open_batches + 1
+        self._open_batches = 0
+        return count
+
     @property
     def is_step_early(self) -> bool:
         """Whether a step on the next batch would have fewer than usual."""

@@ -344,7 +344,10 @@ class Epochs:
             position = target + 1
             source.was_skipped = False
             with self._batches.standing_at(passes.turn, position, ends_pass=position == length):
-                yield from self._batches.hand_out(batch, ends_pass=position == length)
+                repeated = yield from self._batches.hand_out(batch, ends_pass=position == length)
+            if repeated:
+                position = max(0, position - repeated)
+                batches = None
         self._has_run_out = True
         source.order.end_pass()
         self._leave_pass(source)

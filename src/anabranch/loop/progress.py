@@ -42,6 +42,7 @@ class LoopProgress:
         before_first_batch: Function that is called once. It gets whether no batch has been computed yet.
         end_training: Function that runs the last round.
         separate_noise: Function that keeps a site's random numbers apart from the others' in a batch of some step.
+        accept_seeds: Function that keeps it from taking a restored random state for one that the script has seeded.
         passes: The place of a loop with prepared loaders.
         seed: The job's seed, from which the orders of the data follow.
         own_steps: The steps that the loop has itself taken since `spread`.
@@ -60,7 +61,9 @@ class LoopProgress:
         self._runners = runners
         self.end_training = end_training
         self.separate_noise: Callable[[int], None] = lambda _: None
+        self.accept_seeds: Callable[[], None] = lambda: None
         self._sees_batches = False
+        self._is_in_step = False  # whether the loop has got a batch since its last step
         self.passes = Passes()
         self.seed = get_script_seed()
         self.own_steps = 0
@@ -69,6 +72,7 @@ class LoopProgress:
             setup.elastic_group, self.workers, advises_split=not setup.has_chosen_split
         )
         if stepper := runners[0].stepper:
+            stepper.feed = self.feed
             stepper.early.feed = self.feed
         self.drawn_batches = 0
         self._stepped_batches = 0  # those of them that belong to whole steps
@@ -189,7 +193,7 @@ class LoopProgress:
         self.seed = place["seed"]
         self._restore_place(place)
         if self.split:
-            self.split.notes.restore(place.get("notes", {}), is_own=False)
+            self.split.notes.receive(place.get("notes", {}))
         for plateau, state in zip(self._plateaus, place.get("plateaus", ()), strict=False):
             self.passes.defer(partial(plateau.follow, state))
 
@@ -284,6 +288,7 @@ class LoopProgress:
     def begin_batch(self) -> None:
         """Note that the loop is about to get a batch."""
         self._sees_batches = True
+        self._is_in_step = True
         self.separate_noise(self.steps)
 
     def begin_training(self, *, is_in_time: bool = True) -> None:
@@ -334,6 +339,16 @@ class LoopProgress:
             with self._setup.guard():
                 self._end_step()
 
+    def undo_void_step(self) -> bool:
+        """Take back what the loop has changed in a step that must not count. Return whether there was such a step."""
+        stepper = self._runners[0].stepper
+        if not (stepper and stepper.void):
+            return False
+        stepper.void.undo()
+        if not self.has_mean:
+            stepper.void = None
+        return True
+
     def follow_schedules(self) -> None:
         """Bring the schedules to the present step, if that has jumped."""
         self.take_received()
@@ -341,6 +356,7 @@ class LoopProgress:
             schedule.follow(self.steps)
 
     def _begin_step(self, overflow: bool) -> None:
+        self.undo_void_step()  # The loop has not come back for its batch.
         self.begin_training(is_in_time=False)
         self.feed.begin_step(overflow=overflow)
         self.take_received()
@@ -349,11 +365,15 @@ class LoopProgress:
         self.follow_schedules()
 
     def _end_step(self) -> None:
+        if (stepper := self._runners[0].stepper) and stepper.void:
+            self.feed.discard_step()
+            return
         if self.steps == self._counted_steps:  # Another optimizer has yet to step.
             return
         self._counted_steps = self.steps
         self._stepped_batches = self.drawn_batches
         self.own_steps += 1
+        self._is_in_step = False
         self.feed.end_step()
         if not self._sees_batches:
             self.separate_noise(self.steps)
@@ -435,6 +455,12 @@ class LoopProgress:
             return True
         is_counted = self._get_trainer_step() == self.steps and not self._owes_after_step
         return is_counted and not self._setup.events.guarded_calls and all(runner.is_whole for runner in self._runners)
+
+    def find_open_step(self) -> int | None:
+        """Return the exact step that the loop has begun, if that is worth finishing after a signal."""
+        sites = self._setup.elastic_group
+        is_open = self._is_in_step and sites and sites.is_exact and not self.has_ended
+        return self.steps + 1 if is_open and sites and sites.membership.can_commit_soon else None
 
     def rescue(self) -> None:
         """Save the loop as `save_on_failure` has arranged, because it is about to end."""

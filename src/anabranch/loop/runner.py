@@ -127,7 +127,7 @@ class Runner:
             from anabranch.loop.site.exact import LoopStepper  # It loads the package `sites`.
 
             sites.state.flat = self.flat
-            self.stepper = LoopStepper(sites, self._loop, setup.module, self.flat, self._optimizers)
+            self.stepper = LoopStepper(sites, self._loop, setup.module, self.flat, self._optimizers, setup.averages)
 
         is_on_host = self.flat.weights.device != self.flat.parameters[0].device
         # These strategies ask for the weights that they need, so the steps themselves copy none.
@@ -214,6 +214,9 @@ class Runner:
             return
         sites = self._setup.elastic_group
         with self._setup.guard():
+            if self.stepper and self.stepper.void:  # The sites have other gradients, so their loops may differ.
+                self._count_step(None)
+                return
             if sites and self.stepper:
                 self.stepper.restore_settings()
                 if step.may_repeat and (
@@ -407,6 +410,7 @@ class Runner:
                 check_stop=lambda: self._call_within_wait(events.check_stop),
                 should_stop=lambda: events.should_stop(),
                 rescue=lambda: self._call_within_wait(events.rescue) if sites.has_news else None,
+                is_urgent=lambda: events.is_urgent(),
             )
             shapes = [p.shape for p in self.flat.parameters]
             embeddings = find_embeddings(self._setup.module, self.flat.parameters)
@@ -495,7 +499,7 @@ class Runner:
         self.end_steps(self._setup.open_step.end_before(optimizer))
         if prepared or self.has_begun:  # a subclass's step may call super().step(), which runs the hooks again
             with self._setup.guard(is_whole=True):
-                self._begin_update()
+                self._begin_update(optimizer)
             return None
         if is_creating_state(optimizer):
             return None
@@ -505,7 +509,7 @@ class Runner:
         if closure is None:
             with self._setup.guard(is_whole=True):
                 self._begin_step()
-                self._begin_update()
+                self._begin_update(optimizer)
             return None
 
         def evaluate() -> Any:  # Lightning computes the gradients in the closure
@@ -524,14 +528,16 @@ class Runner:
                         "This optimizer evaluates its closure several times per step, which does not work with a "
                         "strategy that shares gradients. Use a strategy that averages weights, such as 'averaging'."
                     )
-                self._begin_update()
+                self._begin_update(optimizer)
             return loss
 
         return args[:1], kwargs | {"closure": evaluate}
 
-    def _begin_update(self) -> None:
-        """Note that the optimizer is about to change the weights."""
-        if self.stepper and not self._is_updating:
+    def _begin_update(self, optimizer: Optimizer) -> None:
+        """Note that `optimizer` is about to change the weights."""
+        if self.stepper and self.stepper.void:
+            self.stepper.void.hide_gradients(optimizer)
+        elif self.stepper and not self._is_updating:
             self.stepper.check_gradient()
         self._early_step.end()
         self._is_updating = self._loop.updating
@@ -549,6 +555,8 @@ class Runner:
         return ((optimizer,), {"closure": lambda: loss}) if closure else None
 
     def _on_step_end(self, optimizer: Optimizer, *_: object) -> None:
+        if self.stepper and self.stepper.void:
+            self.stepper.void.show_gradients()
         self._setup.events.after_update()
         with self._setup.guard():
             self._count_step(optimizer)
@@ -591,18 +599,26 @@ class Runner:
         self._inspect(self.edits)
         if not self.task.steps:
             self._begin_first_step()
-        self._loop.used = [p.grad is not None for p in self.flat.parameters]
-        self._loop.overflow = overflow
+        self._note_gradients(overflow=overflow)
         self._lockstep = False
         self._status.reset()
         self._run_until_update()
         while self.stepper and not self._loop.updating:
-            # The site has received a newer state in its round. The optimizer is about to step, so it takes the next.
-            self.stepper.adopt_received()
-            self.stepper.is_spare = True
+            if self.stepper.must_recompute:
+                overflow = self.stepper.recompute()
+                self._setup.events.before_step(overflow)
+                self._note_gradients(overflow=overflow)
+            else:  # The site has received a newer state. The optimizer is about to step, so it takes the next step.
+                self.stepper.adopt_received()
+                self.stepper.is_spare = True
+                self.stepper.is_outdated = True
             self._run_until_update()
         if self._needs_weights:
             self.flat.push()
+
+    def _note_gradients(self, *, overflow: bool) -> None:
+        self._loop.used = [p.grad is not None for p in self.flat.parameters]
+        self._loop.overflow = overflow
 
     def _run_until_update(self) -> None:
         self._switch(self.stepper.before_update if self.stepper and self.is_exact else None)

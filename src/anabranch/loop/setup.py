@@ -129,6 +129,7 @@ class LoopEvents:
     rescue: Callable[[], None] = lambda: None  # It saves before an error ends the loop, and raises none itself.
     check_stop: Callable[[], None] = lambda: None
     should_stop: Callable[[], bool] = lambda: False
+    is_urgent: Callable[[], bool] = lambda: False
 
 
 @dataclass(frozen=True)

@@ -108,9 +108,9 @@ class JobBoard:
         ask = partial(self._polling.agree_on_recipe, own, is_settled=is_settled)
         return list(self._ask(ask))
 
-    def become_writer(self) -> None:
-        """Let the other sites wait for this one's notes."""
-        self._client.update_status(writes_notes=True)
+    def report_writer(self, *, is_writer: bool) -> None:
+        """Note whether the other sites should wait for this one's notes. Otherwise the oldest member writes them."""
+        self._client.update_status(writes_notes=is_writer)
 
     def agree_on_note(self, topic: str, own: str) -> str:
         """Return the job's note on `topic`, as `Polling.agree_on_note` does."""

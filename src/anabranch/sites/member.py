@@ -26,10 +26,11 @@ from anabranch.sites.log.job import CLOSING, REGULAR, Commit, Job, Origin, Posit
 from anabranch.sites.log.origins import Weights, compare_origins, describe_unrelated
 from anabranch.sites.log.rollbacks import list_missed
 from anabranch.sites.log.verdicts import Arrival
+from anabranch.sites.log.whole_steps import list_rejected
 from anabranch.sites.monitoring.gain_meter import GainMeter
 from anabranch.sites.monitoring.monitor import OVERLOADED
 from anabranch.sites.monitoring.progress import ProgressMeter
-from anabranch.sites.monitoring.remarks import Remarks, list_dropped, list_rejected
+from anabranch.sites.monitoring.remarks import Remarks, list_dropped
 from anabranch.sites.monitoring.round_log import Record as Record
 from anabranch.sites.monitoring.round_log import RoundLog
 from anabranch.sites.processes import SiteProcesses
@@ -81,7 +82,8 @@ class Hooks(NamedTuple):
     `save` writes a checkpoint. `check_stop` raises an exception if a signal has asked the process to stop. `keep`
     gets the step from which the job has continued. It writes a checkpoint that later ones do not delete, and returns
     its path, or "" if it cannot. `should_stop` tells whether there is such a signal, and is not collective. `rescue`
-    writes a checkpoint because an error or Ctrl-C ends the wait of a site with one process.
+    writes a checkpoint because an error or Ctrl-C ends the wait of a site with one process. `is_urgent` tells that the
+    signal can wait no longer for the present step.
     """
 
     save: Callable[[], None] = lambda: None
@@ -89,6 +91,7 @@ class Hooks(NamedTuple):
     keep: Callable[[int], str] = lambda _: ""
     should_stop: Callable[[], object] = lambda: False
     rescue: Callable[[], None] = lambda: None
+    is_urgent: Callable[[], bool] = lambda: False
 
 
 class Round(NamedTuple):
@@ -249,6 +252,12 @@ class Membership:
     def is_sending(self) -> bool:
         """Whether this process sends the state or the rounds to a newcomer."""
         return self.protocol.transfer.is_sending
+
+    @property
+    def can_commit_soon(self) -> bool:
+        """Whether an exact step that has begun may be committed within the heartbeat's timeout."""
+        client = self.protocol.client
+        return not (self.protocol.watcher.waiting_for or (client.status.step_seconds or 0) > client.timeout)
 
     def close(self) -> None:
         """Leave the training job and close this process's connections, without waiting for any other process."""
@@ -433,6 +442,8 @@ class Membership:
         `proposal` describes this process's update and has the function that exchanges it.
         """
         self._stop_seconds = _STOP_SECONDS if proposal.arrival.phase == REGULAR else _LAST_STOP_SECONDS
+        if proposal.arrival.is_gradient:  # The others would otherwise have to take the step again.
+            self._stop_seconds = self.protocol.client.timeout
         if proposal.arrival.phase != CLOSING:  # The site trains, and the round itself waits for whatever it lacks.
             self._end_provisional()
         if replay := self._find_replay():
@@ -492,9 +503,9 @@ class Membership:
         self.last = last
         self.attached = outcome.attached
         self._is_late = False
-        self.is_left_out = self.settings.site in list_rejected(last)
+        self.is_left_out = self.settings.site in list_rejected(last.arrivals, last.weights)
         members = [get_name(member) for member in last.weights]
-        contributors = [get_name(member) for member, weight in last.weights.items() if weight]
+        contributors = list(map(get_name, last.contributors))
         for name in sorted(set(members) - set(self._members)):
             self._report(f"Site {name} has joined.")
         for warning in self._remarks.iter_warnings(last):
@@ -662,7 +673,7 @@ class Membership:
 
     def _describe_wait(self, outcome: object, *, is_done: bool, seconds: float) -> _WaitFlags:
         """Return this process's flags after a wait of some `seconds`. If its work `is_done`, it has an `outcome`."""
-        may_stop = seconds > self._stop_seconds
+        may_stop = seconds > self._stop_seconds or self._hooks.is_urgent()
         if is_done:
             has_state = isinstance(outcome, Received)
             return _WaitFlags(may_stop=may_stop, has_state=has_state, has_other_outcome=not has_state)

@@ -81,6 +81,7 @@ class SiteHistory:
         is_new: Whether the site is sure to load no saved state.
         fresh_start: A phrase that tells a user how to leave a site's saved state behind.
         is_continued: Whether this start changes the plan of the saved state, and so is surely meant to continue it.
+        gone: The names of sites that are sure not to return, for which a resumed job does not wait.
     """
 
     data: Sequence[float] = ()
@@ -88,6 +89,7 @@ class SiteHistory:
     is_new: bool = False
     fresh_start: str = "start in a new directory and without a saved state"
     is_continued: bool = False
+    gone: Sequence[str] = ()
 
 
 @dataclass(frozen=True)

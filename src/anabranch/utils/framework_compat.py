@@ -45,6 +45,11 @@ def unscale_gradients(scaler: Any, optimizer: Optimizer, *, allow_float16: bool)
     return any(flag.item() for flag in state["found_inf_per_device"].values())
 
 
+def forget_unscaling(scaler: Any, optimizer: Optimizer) -> None:
+    """Let `scaler` unscale the gradients of `optimizer` again in this step, because others have replaced them."""
+    scaler._per_optimizer_states.pop(id(optimizer), None)
+
+
 def is_unscaled(scaler: Any, optimizers: Iterable[Optimizer]) -> bool:
     """Return whether `scaler` has unscaled the present gradients of any of the `optimizers`."""
     states = scaler._per_optimizer_states

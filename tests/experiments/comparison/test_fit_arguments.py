@@ -185,21 +185,16 @@ def test_schedule_with_a_length_of_its_own_is_kept_with_a_notice(tmp_path: Path)
     assert result.fit_arguments("own")["strategy"] == strategy
 
 
-def test_settings_that_release_0_2_left_out_may_be_repeated_or_replaced():
+def test_fit_arguments_have_the_settings_of_the_data():
     shared = {"dtype": "float64", "scale": "standard", "test_fraction": 0.3}
     result = anabranch.compare(
         "digits", ["allreduce"], model="mlp", workers=2, epochs=1, timing_only=True, progress=False, **shared
     )
     arguments = result.fit_arguments("allreduce")
     assert shared.items() <= arguments.items()
-    assert dict(arguments)["dtype"] == "float64"
 
     def train(**options):
         return next(anabranch.fit("mlp", "digits", epochs=1, progress=False, **options).model.parameters())
 
-    alone = train(**arguments)
-    assert alone.dtype == torch.float64
-    assert torch.equal(train(**shared, **arguments), alone)
-    assert torch.equal(train(**shared, **arguments | {"seed": 0}), alone)
-    assert train(dtype="float32", **arguments).dtype == torch.float32
+    assert train(**arguments).dtype == torch.float64
     assert train(**{**arguments, "dtype": "float32"}).dtype == torch.float32

@@ -47,6 +47,7 @@ from anabranch.types import Step
 from anabranch.utils.cores import count_usable_cores, using_threads
 from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import hiding_status
+from anabranch.utils.torch_compat import get_fingerprint
 
 ModelSource = str | nn.Module | Callable[[], nn.Module]
 """The name of a model, a module, or a function that builds a module."""
@@ -203,7 +204,7 @@ def _summarize_data(data: Any) -> object:
         return data
     if hasattr(data, "to_numpy"):
         return data.to_numpy()
-    return data.fingerprint, type(data).__name__
+    return get_fingerprint(data), type(data).__name__
 
 
 def _hold_out_validation(dataset: Dataset, config: Config) -> Dataset:

@@ -13,7 +13,8 @@ from torch.optim import Optimizer
 
 from anabranch.backup import SavedState, Uploader, finishing
 from anabranch.errors import CheckpointError, StorageError, UsageError
-from anabranch.hosted.site import note_saved
+from anabranch.hosted.interrupts import signal_later
+from anabranch.hosted.site import note_saved, note_unsaved
 from anabranch.loop.saving.directory import LoopDirectory
 from anabranch.loop.workers import Workers
 from anabranch.seeding import global_generators
@@ -39,6 +40,7 @@ class Autosave:
 
     Attributes:
         is_stopping: Whether SIGTERM has arrived.
+        is_urgent: Whether it has arrived again, or an exact step has kept it waiting for the heartbeat's timeout.
     """
 
     def __init__(
@@ -52,6 +54,8 @@ class Autosave:
         unasked: bool = False,
     ) -> None:
         self.is_stopping = False
+        self.is_urgent = False
+        self._timer: threading.Timer | None = None
         self._directory = directory
         self._workers = workers
         self._collect = collect
@@ -66,6 +70,7 @@ class Autosave:
         self._interval = 1
         self._countdown = 1
         self._may_interrupt = False
+        self._is_saving = False
         self._handler: Any = None
         self._newest = list[SavedState]()
         self._uploader: Uploader | None = None
@@ -88,14 +93,20 @@ class Autosave:
         if self._uploader:
             self._uploader.take_over()
 
-    def catch_signal(self) -> None:
-        """Handle SIGTERM until training ends, which only the main thread can."""
+    def catch_signal(self, is_exact: Callable[[], bool], can_save: Callable[[], bool]) -> None:
+        """Handle SIGTERM until training ends, which only the main thread can.
+
+        An urgent one ends a step that `is_exact` at once, if the loop `can_save` the state from before it.
+        """
+        self._is_exact = is_exact
+        self._can_save = can_save
         if threading.current_thread() is threading.main_thread():
             self._handler = signal.signal(signal.SIGTERM, self._handle_signal) or signal.SIG_DFL
             self._undo.callback(self.release_signal)
 
     def release_signal(self) -> None:
         """Let SIGTERM have its earlier effect."""
+        self._cancel_timer()
         if self._handler is not None:
             signal.signal(signal.SIGTERM, self._handler)
             self._handler = None
@@ -146,6 +157,7 @@ class Autosave:
         header = dict[str, Any]()
         has_failed = False
         self._number += 1
+        self._is_saving = True
         try:
             header, content = snapshot or self._collect()
             header |= {"last_rank": self._last_rank}
@@ -160,11 +172,13 @@ class Autosave:
         [has_any_failed] = self._workers.max(has_failed)
         if has_any_failed:  # Otherwise its files would push out those of a complete one.
             self._directory.delete(self._number, self._workers.process)
+            note_unsaved()
         else:
             self._newest = [self._directory.describe(self._number, header)]
             self._directory.delete_old(self._workers.process)
             note_saved(header["steps"], self._directory.path)
         self._due_at = time.monotonic() + max(SAVE_SECONDS, _TRAINING_PER_PAUSE * (time.monotonic() - began))
+        self._is_saving = False
         return not has_any_failed
 
     def end_step(self) -> None:
@@ -202,14 +216,26 @@ class Autosave:
             self._may_interrupt = earlier
 
     def _handle_signal(self, *_: object) -> None:
+        self.is_urgent = self.is_stopping
         self.is_stopping = True
-        if self._may_interrupt:
+        may_end_step = self.is_urgent and self._workers.is_one_process and self._is_exact() and self._can_save()
+        if (self._may_interrupt or may_end_step) and not self._is_saving:
             self._may_interrupt = False
             self._stop()
+        elif not self.is_urgent and self._is_exact():
+            from anabranch.sites import read_heartbeat_seconds  # A loop without sites loads none of that package.
+
+            self._timer = signal_later(signal.SIGTERM, read_heartbeat_seconds())
+
+    def _cancel_timer(self) -> None:
+        if self._timer:
+            self._timer.cancel()
 
     def _stop(self) -> None:
+        self._cancel_timer()
         has_saved = self._save(None, may_fail=False)
         self.is_stopping = False
+        self.is_urgent = False
         if has_saved and self._workers.process == 0:
             announce(f"Saved a checkpoint in {self._directory.path} after SIGTERM. The same command resumes from it.")
         if callable(self._handler):  # The program decides by itself what the signal means.

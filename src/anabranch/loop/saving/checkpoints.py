@@ -107,13 +107,14 @@ class LoopCheckpoints:
             autosave.take_over_backup()
         if not progress.has_ended:
             self._autosave = autosave
-            autosave.catch_signal()
+            autosave.catch_signal(lambda: progress.is_exact, progress.can_save)
             progress.save_on_failure(partial(self._save_interrupted, autosave))
             progress.after_step = partial(self._end_step, autosave)
         events = self._setup.events
         events.save = autosave.save_and_continue
         events.check_stop = autosave.check_stop
         events.should_stop = lambda: autosave.is_stopping
+        events.is_urgent = lambda: autosave.is_urgent
         if arguments.is_finished and self._setup.site_processes and not progress.has_ended:
             raise CheckpointError("The last checkpoint in out is damaged. Take the model from another site.")
 
@@ -206,6 +207,8 @@ class LoopCheckpoints:
     def _collect(self) -> Snapshot:
         if stepper := self._runners[0].stepper:
             stepper.adopt_received()
+        if stepper and stepper.void:
+            stepper.void.undo()
         state = self._drop_toggled(self._read_state(), MODULE_PREFIX)
         sparse = [name for name in state if may_have_placeholders(name)]
         content: dict[str, Any] = {
@@ -285,9 +288,9 @@ class LoopCheckpoints:
                     " The epochs that are finished will be empty, which loader.was_skipped shows. A loop without "
                     "replica.prepare must skip them."
                 )
-        set_random_states(content["random"], self._device)
+        self._restore_random(content["random"])
         if self._setup.split:
-            self._setup.split.notes.has_restored_torch = True
+            self._setup.split.notes.restored_torch = content["random"][0]
         if self._progress.passes.lengths or content.get("other schedulers"):
             self._restore_in_saved_pass(content)
         if self._progress.workers.process == 0:
@@ -301,6 +304,10 @@ class LoopCheckpoints:
             averages.load(saved)
         if differing := sorted(saved.keys() ^ (averages.state_dict() if averages else {}).keys()):
             notice(f"Only one of this loop and its checkpoint has {differing[0]}, so that is not restored.")
+
+    def _restore_random(self, states: list[Tensor]) -> None:
+        set_random_states(states, self._device)
+        self._progress.accept_seeds()
 
     def _restore_in_saved_pass(self, content: Mapping[str, Any]) -> None:
         """Restore the rates and the random state again when the loop has run through its empty passes."""
@@ -323,7 +330,7 @@ class LoopCheckpoints:
                     group.update({key: value for key, value in saved.items() if key != "params"})
             for schedule, state in schedules:
                 schedule.load_state_dict(state)
-            set_random_states(random_states, self._device)
+            self._restore_random(random_states)
 
         for schedule in self._progress.schedules:
             if schedule.is_per_pass:

@@ -58,14 +58,14 @@ class StateFormat:
         for number, group in enumerate(self._groups):
             entries = self._sharded[number].export(group.state()) if self._setup.shard_group else group.state(views)
             state |= {_get_key_prefix(number) + name: tensor for name, tensor in entries.items()}
-        if self._setup.split and (notes := self._setup.split.notes.describe(with_present=True)):
+        if self._setup.split and (notes := self._setup.split.notes.describe()):
             state[_NOTES] = torch.frombuffer(bytearray(json.dumps(notes).encode()), dtype=torch.uint8)
         return state
 
     def restore_notes(self, state: Mapping[str, Tensor]) -> None:
         """Give the loop's feed the notes in `state`, if that has any."""
         if self._setup.split and _NOTES in state:
-            self._setup.split.notes.restore(json.loads(state[_NOTES].cpu().numpy().tobytes()), is_own=True)
+            self._setup.split.notes.restore(json.loads(state[_NOTES].cpu().numpy().tobytes()))
 
     def export_module(self, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
         """Return the entries for the module's buffers and other `tensors`."""

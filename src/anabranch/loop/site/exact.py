@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 
 from anabranch.comm.base import Communicator
 from anabranch.errors import DivergedError, UsageError
+from anabranch.feed.base import Feed
 from anabranch.feed.loop_losses import measure_gradients
 from anabranch.job.contribution import Contribution, StepNotes
 from anabranch.job.early_gradient import EarlyGradient
@@ -24,7 +25,10 @@ from anabranch.job.handover import SHARED_OPTIMIZER
 from anabranch.job.job_steps import Work
 from anabranch.job.site_steps import SiteSteps
 from anabranch.loop.adapters import UserLoop, UserLoopTask
+from anabranch.loop.averages import Averages
+from anabranch.loop.scaler import ScalerStep, is_fused
 from anabranch.loop.site.early_buckets import EarlyBuckets, can_send_early
+from anabranch.loop.site.void_step import VoidStep
 from anabranch.models.flat import FlatParameters
 from anabranch.optim import FlatOptimizer
 from anabranch.optim.factories import step_needs_arguments, switches_weights
@@ -32,7 +36,7 @@ from anabranch.optim.group_settings import Group, encode_settings, iter_differen
 from anabranch.optim.sharing import adopt_optimizers, describe_optimizer, share_optimizers
 from anabranch.strategies.allreduce import Allreduce
 from anabranch.strategies.auto import Auto
-from anabranch.utils.framework_compat import get_inverse_scale
+from anabranch.utils.framework_compat import forget_unscaling, get_inverse_scale
 from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.notices import notice
 
@@ -74,13 +78,18 @@ def _make_refusal(obstacle: str, alternative: str = "") -> UsageError:
 class LoopStepper:
     """The `Stepper` of a user's `loop` among these `sites`. Its `optimizers` train the parameters `flat` of `module`.
 
-    The optimizer's hooks call `before_update` and `after_update` for as long as the site's steps are exact.
+    The optimizer's hooks call `before_update` and `after_update` for as long as the site's steps are exact. The
+    `averages` are those that the loop has named.
 
     Attributes:
         steps: The steps of the present task, under allreduce or auto.
         scaler: The loop's `GradScaler`, if it has one.
         is_spare: Whether the gradient of the next step must not count.
+        is_outdated: Whether that is so because the site has received a later state within its step.
         early: The sender of its gradients during the backward pass.
+        feed: The owner of the loop's data, once there is one.
+        must_recompute: Whether the last round of a trainer was void, so that `recompute` must precede the next.
+        void: The void step of any other loop, until that has been undone.
     """
 
     _task: UserLoopTask
@@ -92,7 +101,9 @@ class LoopStepper:
         module: nn.Module,
         flat: FlatParameters,
         optimizers: Sequence[Optimizer],
+        averages: Averages | None,
     ) -> None:
+        self._averages = averages
         self._sites = sites
         self._loop = loop
         self._flat = flat
@@ -103,10 +114,15 @@ class LoopStepper:
         self.steps: SiteSteps | None = None
         self._own_settings = list[tuple[Group, str, Any, Any]]()  # each with the value that has replaced it
         self._result: tuple[Tensor | None, StepNotes] = (None, StepNotes())
+        self._is_undefined_mean = False  # whether NaNs stand for it, since no site's gradient has travelled
         self._is_counted = False
         self._has_reported = False
         self.scaler: Any = None
         self.is_spare = False
+        self.is_outdated = False
+        self.feed: Feed | None = None
+        self.must_recompute = False
+        self.void: VoidStep | None = None
         self.early = EarlyBuckets(sites, flat, self._is_collecting, self._begin_early)
         self._exact_hooks = ExitStack()
         self.needs_exact = needs_exact(optimizers)
@@ -164,6 +180,8 @@ class LoopStepper:
     def begin_task(self, task: UserLoopTask, comm: Communicator, strategy: object) -> None:
         """Follow `task` from now on, which may have the state of another site. `comm` has only this site."""
         self._task = task
+        self.must_recompute = False
+        self.void = None
         self._received = task.restored_tensors(SHARED_OPTIMIZER) or None
         self.steps = None
         if isinstance(strategy, Allreduce | Auto):
@@ -201,7 +219,32 @@ class LoopStepper:
         if not self._task.steps:
             self._check_first_step()
         own = self._compute()
-        self._give(own.gradient, *self._exact.average(own))
+        mean, notes = self._exact.average(own)
+        is_used = not (notes.is_void or notes.overflow or self._sites.membership.is_left_out)
+        self.early.end_round(is_counted=self._is_counted and is_used)
+        self.is_spare &= notes.is_void and not own.is_missing  # A loop that lets a step pass does so again.
+        if not notes.is_void:
+            self._give(own.gradient, mean, notes)
+        elif self.feed and self.feed.can_recompute:
+            self.must_recompute = True
+            self._sites.catch_up()
+        else:
+            self.void = VoidStep(self._optimizers, self.scaler, self._averages)
+            self._loop.overflow = False
+            self._loop.updating = True
+            self._loop.replaced = True
+
+    def recompute(self) -> bool:
+        """Replace a trainer's gradient by that of the site's new part. Return whether its scaler finds an overflow."""
+        assert self.feed is not None
+        self.must_recompute = False
+        with torch.enable_grad():
+            self.feed.recompute()
+        overflow = False
+        for optimizer in self._optimizers if self.scaler else ():
+            forget_unscaling(self.scaler, optimizer)
+            overflow |= ScalerStep(self.scaler, optimizer, fused=is_fused(optimizer)).unscale()
+        return overflow
 
     def after_update(self) -> None:
         """End the step that the loop has just taken, if any, and get ready for the next or for the end."""
@@ -211,8 +254,9 @@ class LoopStepper:
             self._result = (None, StepNotes())
             self._first_weights = None
             self.restore_settings()
-            self._task.record_step(0.0, 1)
-            self.steps.end_exact_step()
+            if not self.void:
+                self._task.record_step(0.0, 1)
+                self.steps.end_exact_step()
         self._wait_for_step()
 
     def _check_first_step(self) -> None:
@@ -246,7 +290,8 @@ class LoopStepper:
     def _compute(self) -> Contribution:
         loop = self._loop
         self._is_counted = self._sites.steps.has_examples and not self.is_spare
-        self.is_spare = False
+        is_missing = self.is_outdated
+        self.is_outdated = False
         overflow = self._sites.membership.processes.any(loop.overflow and self._is_counted)
         unused = [index for index, is_used in enumerate(loop.used) if not is_used]
         settings = [*encode_settings(self._optimizers), self.scaler.get_scale() if self.scaler else 0.0]
@@ -258,15 +303,19 @@ class LoopStepper:
             self._is_counted and not overflow,
             checks_gradient=True,
             overlap_seconds=overlap_seconds,
+            can_repeat=self.feed is not None and self.feed.can_repeat,
+            is_missing=is_missing,
         )
 
     def _give(self, own: Tensor, mean: Tensor | None, notes: StepNotes) -> None:
-        membership = self._sites.membership
-        self.early.end_round(is_counted=self._is_counted and not (notes.overflow or membership.is_left_out))
         scale = notes.settings[-1]
         if self.scaler and scale not in (0, self.scaler.get_scale()):  # A newcomer's would overflow for a while.
             self.scaler.load_state_dict(self.scaler.state_dict() | {"scale": scale})
-        self._result = (own if notes.is_undefined else mean, notes)
+        self._is_undefined_mean = mean is None and notes.is_undefined
+        if self._is_undefined_mean:
+            mean = own.fill_(math.nan)
+            notes = notes._replace(unused=())
+        self._result = (mean, notes)
         self._give_result()
         self._loop.updating = True
         self._loop.replaced = True
@@ -275,12 +324,14 @@ class LoopStepper:
         """Give the loop the open step's mean again, in place of the gradient that it has computed since. Collective."""
         self.is_spare = False
         self._exact.restore_mean()
+        if (mean := self._result[0]) is not None and self._is_undefined_mean:
+            mean.fill_(math.nan)
         self._give_result()
 
     def _give_result(self) -> None:
         loop = self._loop
         mean, notes = self._result
-        unused = set(() if notes.is_undefined else notes.unused)
+        unused = set(notes.unused)
         loop.overflow = notes.overflow
         loop.used = [mean is not None and index not in unused for index in range(len(loop.used))]
         for parameter, is_used in zip(self._flat.parameters, loop.used, strict=True):
@@ -288,7 +339,7 @@ class LoopStepper:
                 parameter.grad = None
         self._use_settings(notes.settings[:-1])
         if mean is not None:
-            loop.set_gradients(mean.fill_(math.nan) if notes.is_undefined else mean)
+            loop.set_gradients(mean)
 
     def check_gradient(self) -> None:
         """Raise a `DivergedError` if the optimizer is about to apply a gradient that no site had a finite part of."""

@@ -60,7 +60,7 @@ class SiteGenerators:
         """
         self._device = device
         self._separate(optimizers, process, has_restored_torch=has_restored_torch)
-        self._torch_seeds = self._read_torch_seeds()
+        self.accept_seeds()
 
     def _separate(self, optimizers: Sequence[Optimizer], process: int, *, has_restored_torch: bool) -> None:
         membership = self._membership
@@ -106,6 +106,10 @@ class SiteGenerators:
                 seeds[_TORCH] = derive_seed(*states, self._own_seeds.get(_TORCH, self._site_seed)) % 2**32
             self._seed(seeds)
             self._torch_seeds = self._read_torch_seeds()
+
+    def accept_seeds(self) -> None:
+        """Note that torch's generators have a state of this site's own, such as that of its checkpoint."""
+        self._torch_seeds = self._read_torch_seeds()
 
     def reunite(self) -> None:
         """After a training of a job with a seed, make those generators equal at all sites that were so before it."""

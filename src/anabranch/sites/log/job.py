@@ -42,6 +42,7 @@ from anabranch.sites.log.events import (
 from anabranch.sites.log.pace import Effort, add_round
 from anabranch.sites.log.polls import Noted, Poll, add_answer, add_note
 from anabranch.sites.log.verdicts import FINISHED, Arrival, has_all_steps, parse_arrival, remember_norm, weigh_updates
+from anabranch.sites.log.whole_steps import Repeat, plan_repeat
 
 SITE_NAME = re.compile(r"[\w.@:/-]{1,100}")
 REGULAR, ENDING, CLOSING = range(3)
@@ -126,6 +127,21 @@ class Commit(NamedTuple):
     def is_exact(self) -> bool:
         """Whether the round has averaged the gradients of one step."""
         return any(arrival.is_gradient for arrival in self.arrivals.values())
+
+    @property
+    def repeat(self) -> Repeat | None:
+        """How the sites take the round's step again, or None if it counts."""
+        return plan_repeat(self.arrivals, self.weights) if self.is_exact else None
+
+    @property
+    def is_void(self) -> bool:
+        """Whether no site applies the round, because it lacks a sound part of its batch."""
+        return self.repeat is not None
+
+    @property
+    def contributors(self) -> list[str]:
+        """The IDs of the sites whose updates count."""
+        return [] if self.is_void else [site for site, weight in self.weights.items() if weight]
 
 
 class Transfer(NamedTuple):
@@ -444,7 +460,7 @@ class Job:
         last = Commit(
             self.attempt, arrivals[0].step, by_site, self.dropped, messages, self.choice, has_newcomer, self.splits
         )
-        contributions = {get_name(site): last.arrivals[site] for site, weight in by_site.items() if weight}
+        contributions = {get_name(site): last.arrivals[site] for site in last.contributors}
         origin, number, history = self.position
         digest = zlib.crc32(json.dumps(last).encode(), history % (1 << HASH_BITS))
         is_finished = arrivals[0].phase == CLOSING

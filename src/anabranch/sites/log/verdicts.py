@@ -68,6 +68,10 @@ class Arrival(NamedTuple):
 
     Its last batch had the number `batch_number` in the job's data, and as a whole the mark `batch_mark`, which only
     rounding changes between sites with the same data. Otherwise both are 0.
+
+    In an exact step of split batches, its part begins at the position `first` of the `divided` ones that all sites
+    take. `whole_steps.py` reads those, the site's `role`, and whether it `can_repeat` the step. A gradient of the whole
+    batch keeps its weight even if it `is_undefined`, which means not finite.
     """
 
     step: int
@@ -104,6 +108,11 @@ class Arrival(NamedTuple):
     ending: float = 0.0
     batch_number: float = 0.0
     batch_mark: float = 0.0
+    first: float = 0.0
+    divided: float = 0.0
+    role: float = 0.0
+    can_repeat: float = 0.0
+    is_undefined: float = 0.0
 
 
 def has_all_steps(arrival: Arrival) -> bool:

@@ -6,27 +6,14 @@ from collections import Counter
 from collections.abc import Iterator
 
 from anabranch.sites.log.job import REGULAR, Commit, get_name
-from anabranch.sites.log.verdicts import FINISHED, Arrival, are_identical, find_place
+from anabranch.sites.log.verdicts import FINISHED, Arrival, are_identical
+from anabranch.sites.log.whole_steps import UNCUT, list_faulty, list_misplaced, list_rejected
 from anabranch.utils.formatting import format_count
 
 _IDENTICAL_ROUNDS = 2  # One could be chance.
 _DRIFTING_ROUNDS = 2
 _RATE_TOLERANCE = 0.15
 _MARK_TOLERANCE = 0.05  # The marks of two batches are about 1 apart, and half precision moves one by 0.005.
-
-
-def list_rejected(commit: Commit) -> list[str]:
-    """Return the IDs of the sites whose updates `commit` has left out, because they were not finite or too large."""
-    misplaced = list_misplaced(commit)
-    left_out = [site for site, weight in commit.weights.items() if not weight and commit.arrivals[site].share]
-    return [site for site in left_out if site not in misplaced]
-
-
-def list_misplaced(commit: Commit) -> list[str]:
-    """Return the IDs of the sites whose gradients `commit` has left out, because they were those of other batches."""
-    place = find_place(commit.arrivals.values())
-    arrivals = commit.arrivals if commit.is_exact else {}
-    return [site for site, x in arrivals.items() if x.share and x.weight and x.place not in (0, place)]
 
 
 def list_misaligned(commit: Commit, site: str) -> list[str]:
@@ -65,12 +52,16 @@ class Remarks:
         self._streaks = dict[str, int]()
         self._has_reported_twin = False
         self._drifting_rounds = 0
+        self._uncut = 0
         self._misplaced = Counter[str]()
         self._misaligned = Counter[str]()
 
     def iter_warnings(self, commit: Commit) -> Iterator[str]:
         """Yield a sentence for each site whose part in `commit` is missing, redundant or at another rate."""
-        rejected = dict.fromkeys(map(get_name, list_rejected(commit)), "that is not finite or far too large")
+        is_void = commit.is_void
+        unsound = list_faulty(commit.arrivals, commit.weights)
+        unsound += [] if is_void else list_rejected(commit.arrivals, commit.weights)
+        rejected = dict.fromkeys(map(get_name, unsound), "that is not finite or far too large")
         for name, reason in (list_dropped(commit) | rejected).items():
             warning = f"The round at step {commit.step:,} has no update from the site {name}, because {reason}."
             if reason == FINISHED:
@@ -80,8 +71,17 @@ class Remarks:
                 )
             if reason == FINISHED and not commit.splits:  # A loop that splits already has a prepared loader.
                 warning += " With data of different sizes, a loop also needs replica.prepare or replica.batches."
-            yield warning
-        for name in map(get_name, list_misplaced(commit)):
+            yield f"{warning} The step is taken again with its whole batch." if is_void else warning
+        if is_void:
+            return
+        if any(arrival.role == UNCUT for arrival in commit.arrivals.values()):
+            self._uncut += 1
+            if self._uncut.bit_count() == 1:  # ever more rarely
+                yield (
+                    f"One site has computed the whole batch of step {commit.step:,}, because the gradient of a part "
+                    f"was not finite or very large. That has slowed {format_count(self._uncut, 'step')} so far."
+                )
+        for name in map(get_name, list_misplaced(commit.arrivals)):
             self._misplaced[name] += 1
             if (count := self._misplaced[name]).bit_count() == 1:  # ever more rarely
                 yield (

@@ -415,6 +415,9 @@ class Admission:
         expected = claimed.expected or position.sites
         if expected > 1 and position.round and not (claimed.awaited or claimed.expected):
             claimed = replace(claimed, awaited=self.recovery.names)
+        gone = set(claimed.awaited) & set(settings.history.gone)
+        expected -= len(gone)
+        claimed = replace(claimed, awaited=[name for name in claimed.awaited if name not in gone])
         was_alone = expected < 2 and set(claimed.awaited) <= {get_name(self._site)}
         claimed = replace(claimed, expected=0 if is_complete or was_alone else expected)
         self._post_claim(job, claimed)

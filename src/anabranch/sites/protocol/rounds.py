@@ -348,7 +348,7 @@ def _open_path(settings: SiteSettings, workers: Workers) -> tuple[BasePeers, Con
         from anabranch.sites.transport.relay.client import RelayClient, RelayPeers
         from anabranch.sites.transport.relay.link import RelayConnections
 
-        relay_client = RelayClient(coordinator, process, shared_settings)
+        relay_client = RelayClient(coordinator, process, shared_settings, settings.system)
         return RelayPeers(relay_client), partial(RelayConnections, relay_client)
     client = StoreClient(coordinator, process, shared_settings, settings.system)
     try:

@@ -1,9 +1,10 @@
 """A site's or a worker's part of each batch, in a job that splits its batches."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from torch import Tensor
 
+from anabranch.types import Batch
 from anabranch.utils.shares import Parts
 
 
@@ -27,7 +28,10 @@ class BatchShare:
         job_parts: What the sites of the last round had found out.
         wants_parts: Whether those need to know more.
         warning: The notice that is due when the site first cuts a microbatch.
+        read_again: Function that returns the present part of the batch that a `Shard` has last yielded.
     """
+
+    read_again: Callable[[], Batch]
 
     def __init__(self, batch: int, microbatch: int, least: int = 1, unit: int = 1) -> None:
         self.batch = batch

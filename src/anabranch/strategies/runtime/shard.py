@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Literal
 
@@ -260,12 +261,17 @@ class Shard:
                 notice(warning)
             for batch in self.read_batches(source, [share.select(index) for index in indices[done : done + _AHEAD]]):
                 share.is_spare = not share.locate(len(indices[done]))
+                share.read_again = partial(self._read_part, source, indices[done], share)
                 yield batch
                 done += 1
                 if (share.positions, share.is_whole) != positions:
                     break
             if done == first:  # The source has ended early.
                 return
+
+    def _read_part(self, source: Rows, index: Tensor, share: "BatchShare") -> Batch:
+        share.is_spare = not share.locate(len(index))
+        return self.read_batch(source, share.select(index))
 
     def read_batches(self, source: Rows, indices: Sequence[Tensor]) -> Iterator[Batch]:
         """Yield the training batch of `source` for each tensor of example indices."""

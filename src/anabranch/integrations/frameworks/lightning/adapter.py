@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from anabranch.errors import UsageError
@@ -88,6 +89,8 @@ class LightningAdapter(Adapter):
         self._split.take_share(attachment, job, feed)
         if self._first_pass and feed.notes.is_writer and self._split.draws_order:
             self._first_pass.undo()
+        if self.resumes:  # A validation that was due at the checkpoint draws before the next pass.
+            feed.notes.restored_torch = torch.get_rng_state()
 
     def follow_job(self, attachment: Attachment, job: JoinedTrainer) -> None:
         LightningSite(attachment, job, self._trainer, self._split)

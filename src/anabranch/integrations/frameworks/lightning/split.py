@@ -169,7 +169,8 @@ class LightningSplit:
         return index >= indices.stop - len(self._queue)
 
     def _read_part(self) -> StepPart:
-        part = self._loader.read(*self.start.locate(self._step))
+        step = max(self._step, self._attachment.replica.steps)  # The site may have rejoined within a step.
+        part = self._loader.read(*self.start.locate(step))
         self._feed.prepare_part(part, self._loader)
         self._feed.count_part(part)
         self._part = part
@@ -229,6 +230,7 @@ class LightningSplit:
             compute_surplus()
             return loss
 
+        self._feed.restart = partial(self._feed.run_within_memory, self._loader, restart, restart)
         return self._feed.run_within_memory(self._loader, run, restart)
 
 

@@ -71,6 +71,7 @@ class TrainerSite:
         self._has_stopped = False  # whether all sites have agreed to
         self._postponed = set[str]()  # the actions that were due when the trainer could not take them
         self._is_late = False  # whether the other sites have passed the evaluation that is requested
+        self._saved: Path | None = None  # the last checkpoint that is complete
         self._epoch_arguments: dict[str, Any] = {}
         self._decides = trainer.args.metric_for_best_model is not None
         self._shufflers = job.make_shufflers([loader], attachment.undo, trainer.args.data_seed or trainer.args.seed)
@@ -84,6 +85,7 @@ class TrainerSite:
         attachment.wrap(trainer, "evaluate", self._evaluating)
         attachment.wrap(trainer, LOG_SAVE_EVALUATE, self._deciding)
         attachment.wrap(trainer, FINALIZE_TRAINING, self._ending)
+        attachment.wrap(trainer, SAVE_CHECKPOINT, self._saving)
         saves = trainer.args.save_strategy != "no"
         if is_hosted() and (trainer.args.save_only_model or not saves):
             job.save_on_failure(lambda: int(trainer.state.global_step), self._save_copy, self._end_step)
@@ -107,11 +109,20 @@ class TrainerSite:
 
     def _save_checkpoint(self) -> Path:
         trainer = self._trainer
-        name = f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}"
-        path = Path(get_output_folder(trainer, self._call.trial), name)
-        if not path.exists():
+        path = self._locate_checkpoint()
+        if self._saved != path:  # A folder with that name may be left of a save that was interrupted.
             getattr(trainer, SAVE_CHECKPOINT)(trainer.model_wrapped, self._call.trial)
         return path
+
+    def _locate_checkpoint(self) -> Path:
+        name = f"{PREFIX_CHECKPOINT_DIR}-{self._trainer.state.global_step}"
+        return Path(get_output_folder(self._trainer, self._call.trial), name)
+
+    @contextmanager
+    def _saving(self) -> Iterator[None]:
+        self._saved = None
+        yield
+        self._saved = self._locate_checkpoint()
 
     # The length.
 

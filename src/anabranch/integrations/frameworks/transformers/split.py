@@ -72,6 +72,7 @@ class TrainerSplit:
         """Agree on the job's batch, and patch the trainer for as long as `attachment` lasts. Collective."""
         self._job = job
         self._feed = feed
+        self._replica = attachment.replica
         self.start = EpochStart(feed.notes)
         args = self._trainer.args
         this_site = FirstSite(
@@ -137,7 +138,8 @@ class TrainerSplit:
     @property
     def _position(self) -> int:
         """The number of the trainer's next step, if no epoch had ended early."""
-        return int(self._trainer.state.global_step) + self.start.count_left_out(self._job.epoch_steps)
+        step = max(int(self._trainer.state.global_step), self._replica.steps)  # It may have rejoined within a step.
+        return step + self.start.count_left_out(self._job.epoch_steps)
 
     def _load_whole(self) -> list[Any]:
         return [each.inputs for each in self._whole_loader.read(0, self._position).microbatches]
@@ -162,12 +164,26 @@ class TrainerSplit:
         def train(part: StepPart, tokens: Any) -> Tensor:
             return self._losses.train(model, part, tokens, self._scale, self._feed.weights)
 
-        total = self._run_within_memory(partial(train, part, tokens), lambda: train(*self._prepare_part(1)))
-        count = self._feed.weights.count()
-        self._logged.append((trainer.state.global_step, total, count.items if count.terms is None else count.terms))
+        def restart() -> Tensor:
+            return train(*self._prepare_part(1))
+
+        def repeat() -> None:
+            self._logged.pop()
+            self._note_loss(self._run_within_memory(restart, restart))
+
+        total = self._run_within_memory(partial(train, part, tokens), restart)
+        self._note_loss(total)
+        if self._own.group == 1:  # GRPO keeps its completions for several steps.
+            self._feed.restart = repeat
         if part.ends_pass and not self._source.length:
             trainer.control.should_epoch_stop = True
         return total
+
+    def _note_loss(self, loss: Tensor) -> None:
+        count = self._feed.weights.count()
+        items = count.items if count.terms is None else count.terms
+        is_spare = self._feed.share.is_spare or not self._feed.share.positions
+        self._logged.append((self._trainer.state.global_step, loss, 0.0 if is_spare else items))
 
     @contextmanager
     def _logging(self) -> Iterator[None]:

@@ -16,6 +16,7 @@ from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import PROTOCOL, Event
 from anabranch.sites.log.heartbeats import MAX_PROMPT_BEAT_SECONDS, SiteStatus
 from anabranch.sites.log.job import get_name, parse_job
+from anabranch.sites.system import System
 from anabranch.sites.transport.base import BasePeers
 from anabranch.sites.transport.client import IDLE_SECONDS, JobClient
 from anabranch.sites.transport.relay import messages
@@ -44,8 +45,14 @@ class RelayClient(JobClient):
 
     coordinator: Relay
 
-    def __init__(self, coordinator: Relay, process: str, shared_settings: tuple[str, str] | None = None) -> None:
-        super().__init__(coordinator, process, shared_settings, None)
+    def __init__(
+        self,
+        coordinator: Relay,
+        process: str,
+        shared_settings: tuple[str, str] | None = None,
+        system: System | None = None,
+    ) -> None:
+        super().__init__(coordinator, process, shared_settings, system)
         self.absent = list[str]()
         self.endings = dict[str, str]()
         self.suspect = ""

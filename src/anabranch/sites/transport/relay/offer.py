@@ -20,7 +20,8 @@ MAX_COMMAND_CHARACTERS = 8000
 SEEDS = 1 << 32
 MAX_NAME_BYTES = 160  # Windows allows 260 characters with the folder.
 
-_FORMAT = 3  # Format 1 had no seeds, no variables and no fingerprint, and 2 no folders and no edition.
+_FORMAT = 4  # Format 1 had no seeds, variables or fingerprint, 2 no folders or edition, and 3 no origin.
+_MAX_HOSTS = 100
 _MAX_VERSIONS = 100
 _BLOCK_BYTES = 1 << 20
 _HASH = re.compile(r"[0-9a-f]{64}")
@@ -53,6 +54,8 @@ class Offer:
         fingerprint: The text of what the host's check has seen of the program, which a site's must match.
         folders: The empty folders that the command needs, such as those of its outputs.
         edition: The `digest` with which the host's program has started. Adding or withdrawing a file keeps it.
+        origin: After a take-over, the fingerprint of the job's first coordinator in hex, which identifies the job.
+        hosts: In that case, the names of the sites that have been its host, the present one last.
     """
 
     command: Sequence[str]
@@ -65,9 +68,12 @@ class Offer:
     fingerprint: str | None = None
     folders: Sequence[str] = ()
     edition: str = ""
+    origin: str = ""
+    hosts: Sequence[str] = ()
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "folders", tuple(self.folders))
+        object.__setattr__(self, "hosts", tuple(self.hosts))
 
     @property
     def text(self) -> str:
@@ -88,7 +94,7 @@ class Offer:
         except (ValueError, RecursionError):
             raise _make_error("it is not JSON") from None
         match content:
-            case {"format": 1 | 2 | 3, "command": command, "files": list(files), "versions": dict(versions)}:
+            case {"format": 1 | 2 | 3 | 4, "command": command, "files": list(files), "versions": dict(versions)}:
                 data_arguments = content.get("data_arguments")
             case _:
                 raise _make_error(f"it does not have format {_FORMAT}")
@@ -101,7 +107,7 @@ class Offer:
         offer = _add_folders(offer, content)
         if name := offer.find_collision():
             raise _make_error(f"the name {name!r} stands for two files or folders")
-        return _add_program_settings(offer, content)
+        return _add_origin(_add_program_settings(offer, content), content)
 
     def find_collision(self) -> str:
         """Return a name that some systems could not tell from that of another file or folder, or ""."""
@@ -172,6 +178,13 @@ def _add_program_settings(offer: Offer, content: Mapping[str, Any]) -> Offer:
         raise _make_error("its environment variables are invalid")
     fingerprint = content.get("fingerprint") if isinstance(content.get("fingerprint"), str) else None
     return replace(offer, seed=seed, hash_seed=hash_seed, variables=variables, fingerprint=fingerprint)
+
+
+def _add_origin(offer: Offer, content: Mapping[str, Any]) -> Offer:
+    match content:
+        case {"origin": str(origin), "hosts": list(hosts)} if _HASH.fullmatch(origin):
+            return replace(offer, origin=origin, hosts=[str(name)[:100] for name in hosts[-_MAX_HOSTS:]])
+    return offer
 
 
 def _is_command(words: object) -> bool:
