@@ -53,7 +53,15 @@ def list_hosted_arguments(hosted: HostedSite, arguments: Sequence[str], options:
     out = hosted.move_output(str(options.run.out) if is_named else Path("runs", hosted.run_name))
     if not passed & _RESUMING and (not is_named or Path(out).resolve() in hosted.list_checkpoints()):
         added.append("--auto-resume")
+        if hosted.read_lineage():
+            _rename_site(RunDirectory(Path(out)), token.name)
     return [*added, f"--out={out}"]
+
+
+def _rename_site(run: RunDirectory, name: str) -> None:
+    """Give the site of a stored `run` that `name`, which it has got with its token from a new host."""
+    if run.config.is_file() and (stored := run.read_config()).parallel.site not in (None, name):
+        run.write_config(stored.with_options(site=name))
 
 
 def prepare_check(

@@ -73,6 +73,7 @@ class JobNotes:
         self._own = set[tuple[str, str]]()  # those whose draws the site's `generators` include
         self._readers = dict[str, Callable[[], str]]()
         self._saved = dict[str, str]()
+        self._is_received = False  # whether those are from another site
         self.restored_torch: Tensor | None = None
         self.is_writer = is_first_site and not (sites and sites.membership.processes.rank)
         # A site with an older one beside it gets seeds of its own, so its generators are no longer the job's.
@@ -125,14 +126,21 @@ class JobNotes:
     def restore(self, description: Mapping[str, Any]) -> None:
         """Take the result of `describe`."""
         self._saved = dict(description.get("present", {}))
+        self._is_received = False
         self.restored_torch = None
         for topic, texts in description.get("texts", {}).items():
             for label, text in texts.items():
                 self._keep(str(topic), str(label), str(text), is_own=topic in self._saved)
 
+    def note_restored_torch(self, state: Tensor) -> None:
+        """Note the `state` of torch's generator that belongs to the site's checkpoint, unless the job is past that."""
+        if not self._is_received:
+            self.restored_torch = state
+
     def receive(self, description: Mapping[str, Any]) -> None:
         """Take the result of another site's `describe`. That site has missed nothing, so its texts hold from now on."""
         self.restore(description)
+        self._is_received = True
         self.generators.is_first_site = False
         if self._membership:
             self._membership.board.report_writer(is_writer=False)

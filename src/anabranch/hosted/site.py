@@ -194,8 +194,8 @@ class HostedSite:
     def read_lineage(self) -> "Lineage | None":
         """Return the identity of the site's job and its hosts, if a site has taken the job over."""
         match _read_note(Path(self.folder, _LINEAGE)):
-            case [str() as origin, list() as hosts] if origin:
-                return Lineage(origin, hosts)
+            case [str() as origin, list() as hosts, str() as first_name] if origin:
+                return Lineage(origin, hosts, first_name)
         return None
 
     def write_lineage(self, lineage: "Lineage") -> None:
@@ -251,10 +251,11 @@ class Saved(NamedTuple):
 
 
 class Lineage(NamedTuple):
-    """The `origin` and the `hosts` of a job, as its `Offer` has them."""
+    """The `origin` and the `hosts` of a job, as its `Offer` has them, and the site's `first_name` in that job."""
 
     origin: str
     hosts: Sequence[str]
+    first_name: str
 
 
 class ClipCall(NamedTuple):
@@ -347,3 +348,9 @@ def list_former_hosts() -> Sequence[str]:
     """Return the names of the sites from which the job of this process has been taken over."""
     lineage = HostedSite.read().read_lineage() if is_hosted() else None
     return lineage.hosts[:-1] if lineage else ()
+
+
+def get_first_name(name: str) -> str:
+    """Return the name under which the site of this process saves. A take-over may have changed that to `name`."""
+    lineage = HostedSite.read().read_lineage() if is_hosted() else None
+    return lineage.first_name if lineage else name

@@ -143,7 +143,8 @@ class SiteFolder:
     def read_lineage(self) -> Lineage:
         """Return the identity and the hosts of the job that the site has joined."""
         token = self.read_token()
-        return self.describe("").read_lineage() or Lineage(token.fingerprint.hex() if token else "", [HOST])
+        first = Lineage(token.fingerprint.hex(), [HOST], token.name) if token else Lineage("", [HOST], "")
+        return self.describe("").read_lineage() or first
 
     @property
     def token_file(self) -> Path:

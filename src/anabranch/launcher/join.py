@@ -74,7 +74,7 @@ def join_job(token_argument: str, options: JoinOptions, command: Sequence[str]) 
     offer = find_offer(token) if is_hosted else None
     site = _choose_site(site, token, offer, options)
     with site.locked():
-        _begin_site(site, offer, options)
+        _begin_site(site, token, offer, options)
         if not is_hosted:
             return _run_site(site, token, options, command)
         if offer and site.read_seeds() is None:  # The command then starts only once.
@@ -100,12 +100,12 @@ def _choose_site(own: SiteFolder, token: Token, offer: Offer | None, options: Jo
     return (find_earlier_site(token, offer) if offer and is_new else None) or own
 
 
-def _begin_site(site: SiteFolder, offer: Offer | None, options: JoinOptions) -> None:
+def _begin_site(site: SiteFolder, token: Token, offer: Offer | None, options: JoinOptions) -> None:
     if options.new or not site.token_file.exists():
         site.forget_job("set aside" if options.new else "continue")
     hosted = site.describe("")
     if offer and (offer.origin or hosted.read_lineage()):
-        hosted.write_lineage(Lineage(offer.origin, offer.hosts))
+        hosted.write_lineage(Lineage(offer.origin, offer.hosts, site.read_lineage().first_name or token.name))
 
 
 def join_offered_job(token: Token, options: JoinOptions, train: Callable[[list[str]], int], *, needs_data: bool) -> int:
@@ -120,7 +120,7 @@ def join_offered_job(token: Token, options: JoinOptions, train: Callable[[list[s
     relay, offer = read_offer(token)
     site = _choose_site(site, token, offer, options)
     with site.locked():
-        _begin_site(site, offer, options)
+        _begin_site(site, token, offer, options)
         if is_only_data(offer):
             needs_consent = site.has_other_coordinator(token) and site.has_state() and not options.yes
             if needs_consent and not confirm("Give it to the new host?", "give that state to the new host"):

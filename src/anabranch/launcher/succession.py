@@ -5,7 +5,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from anabranch.errors import UsageError
-from anabranch.hosted.site import Lineage
 from anabranch.launcher.command import format_command
 from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder
 from anabranch.launcher.lines import say
@@ -46,8 +45,9 @@ def take_over(name: str) -> tuple[JobFolder, JobRecord]:
     except OSError:
         raise UsageError(f"The job's files are no longer in {run.folder}. Restore that folder.") from None
     os.environ.update(run.offer.variables if run.offer else {})
-    origin, hosts = site.read_lineage()
-    site.describe("").write_lineage(Lineage(origin, hosts if hosts[-1:] == [token.name] else [*hosts, token.name]))
+    lineage = site.read_lineage()
+    if lineage.hosts[-1:] != [token.name]:
+        site.describe("").write_lineage(lineage._replace(hosts=[*lineage.hosts, token.name]))
     site_folder = Path(os.path.relpath(site.path)).as_posix()
     jobs = JobFolder.list_all()
     for job in jobs:

@@ -566,8 +566,10 @@ class Spread:
         if problem := problem or next(filter(None, problems), ""):
             raise UsageError(problem)  # on all ranks, before anything has changed, so that the loop can continue
         sites = self._elastic_group
-        self._format.restore_notes(state)  # Offering the state lets a newcomer ask for them.
-        if sites and not sites.offer_state(runner_states[0], int(runner_states[0]["steps"])):
+        steps = int(runner_states[0]["steps"])
+        if not sites or steps >= self.steps:  # Offering the state lets a newcomer ask for them.
+            self._format.restore_notes(state)
+        if sites and not sites.offer_state(runner_states[0], steps):
             return False
         with self._guard():
             self._restore_local()

@@ -290,7 +290,7 @@ class LoopCheckpoints:
                 )
         self._restore_random(content["random"])
         if self._setup.split:
-            self._setup.split.notes.restored_torch = content["random"][0]
+            self._setup.split.notes.note_restored_torch(content["random"][0])
         if self._progress.passes.lengths or content.get("other schedulers"):
             self._restore_in_saved_pass(content)
         if self._progress.workers.process == 0:

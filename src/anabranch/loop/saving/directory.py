@@ -19,6 +19,7 @@ from torch import Tensor
 
 from anabranch.backup import Bucket, SavedState, opening_backups, restore
 from anabranch.errors import CheckpointError, UsageError
+from anabranch.hosted.site import get_first_name
 from anabranch.models import extra_state
 from anabranch.utils.copy_on_write import read_bytes
 from anabranch.utils.files import check_local_path, make_folder, make_writable_folder
@@ -47,7 +48,7 @@ class LoopDirectory:
         self.fresh_start = "pass --new to the launcher" if is_hosted() else "pass another out"
         try:
             check_local_path(out, "out")
-            self.path = Path(out, re.sub(r"^\.|[/:]", "-", site)).expanduser()
+            self.path = Path(out, re.sub(r"^\.|[/:]", "-", get_first_name(site))).expanduser()
         except TypeError:
             raise UsageError(f"out must be the path of a directory, got {out!r}.") from None
         make_writable_folder(self.path)

@@ -670,6 +670,8 @@ class Admission:
         if job.expected:
             statuses = {site: self._client.get_heartbeat(site).status for site in present}
             statuses[self._site] = self._client.status
+            if self._settings.history.gone:  # A take-over hands out new tokens, so any machine may have any name.
+                statuses = {site: status for site, status in statuses.items() if status.is_trained}
             names = [get_name(site) for site, status in statuses.items() if not status.is_provisional]
             trained = sum(bool(status.is_trained) for status in statuses.values())
             are_all_back = bool(job.awaited) and set(job.awaited) <= set(names)

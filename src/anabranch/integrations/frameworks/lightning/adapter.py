@@ -90,7 +90,7 @@ class LightningAdapter(Adapter):
         if self._first_pass and feed.notes.is_writer and self._split.draws_order:
             self._first_pass.undo()
         if self.resumes:  # A validation that was due at the checkpoint draws before the next pass.
-            feed.notes.restored_torch = torch.get_rng_state()
+            feed.notes.note_restored_torch(torch.get_rng_state())
 
     def follow_job(self, attachment: Attachment, job: JoinedTrainer) -> None:
         LightningSite(attachment, job, self._trainer, self._split)
