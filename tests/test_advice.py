@@ -105,7 +105,7 @@ def list_flags(command):
 
 def spell(name, entry_point):
     with using_python_option_names(entry_point):
-        return spell_options(flag(name, verbatim=True))
+        return spell_options(flag(name))
 
 
 @pytest.mark.slow

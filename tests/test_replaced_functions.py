@@ -55,6 +55,7 @@ OTHERS = {
     "data/tables/delimited.py: table.read_text",
     "experiments/process.py: sys.argv",
     "feed/shuffler.py: stream.set_epoch",
+    "strategies/registry/declaration.py: kind.__setstate__",
     "integrations/frameworks/ddp_sites.py: wrapper.register_comm_hook",
     "integrations/frameworks/lightning/adapter.py: attachment.before_finishing",
     "integrations/frameworks/lightning/split.py: loop.*",

@@ -137,7 +137,7 @@ def test_resumed_run_selects_the_same_best_epoch(
     arguments = [
         *ARGUMENTS,
         "--epochs",
-        "30",
+        "80",
         "--keep",
         "best",
         "--patience",

@@ -24,7 +24,7 @@ def _invited(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("command", "code", "answer"),
     [
-        ("train --steps 20", 2, "use --max-steps"),
+        ("train --steps 20", 2, "Did you mean --max-steps?"),
         ("train --token me.token", 2, "Did you mean --token-file?"),
         ("train --model gpt", 2, "DATA is missing"),
         ("train --preset ma", 2, "docs/papers/ma2014.md"),

@@ -27,7 +27,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def get_plan(config: Config) -> tuple[Any, ...]:
     p = config.parallel
-    return p.workers, p.split, p.cut, p.microbatches, config.training.batch_size
+    return p.workers, p.model_parallel, p.parallelism, p.microbatches, config.training.batch_size
 
 
 @pytest.mark.slow

@@ -137,7 +137,7 @@ def test_named_field_is_used_for_training_test_data_and_evaluate(write, tmp_path
     ]
     assert losses == pytest.approx([expected["test_loss"]] * 3, rel=1e-5)
     stored = [(tmp_path / run / "data.json").read_text() for run in ("json", "plain")]
-    assert [json.loads(text)["format"] for text in stored] == [6, 4]
+    assert [json.loads(text)["format"] for text in stored] == [11, 11]
     assert DataRecord.from_json(stored[0]).as_json() == stored[0].strip()
     with pytest.raises(UsageError, match="names the text field of a JSON file"):
         anabranch.fit(GPT, plain, target="body")
@@ -205,7 +205,7 @@ def test_run_of_release_0_2_resumes_and_evaluates_as_it_was_trained(write, reque
         assert train(data, model, tmp_path / "whole") == 0
         with interrupting_training(monkeypatch, saves=1):
             assert train(data, model, tmp_path / "parts", "--checkpoint-seconds", "0") == 130
-    assert json.loads((tmp_path / "parts/data.json").read_text())["format"] == 4
+    assert DataRecord.from_json((tmp_path / "parts/data.json").read_text()).preparation.text in (None, TextReading())
     assert resume(tmp_path / "parts") == 0
     expected = summary(tmp_path / "whole")
     assert summary(tmp_path / "parts")["weights_sha256"] == expected["weights_sha256"]

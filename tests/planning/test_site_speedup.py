@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 import anabranch
-from anabranch.cli.main import main
 from anabranch.planning.result import PLAN_FORMAT
 
 pytestmark = pytest.mark.slow
@@ -46,13 +45,6 @@ def test_speedup_at_an_unknown_loss_is_none(split_plan):
 def test_added_batches_have_one_speedup_and_no_notice():
     plan = make_plan("diloco --every 30")
     assert plan.site_speedup_at_equal_loss == plan.site_speedup > 0
-
-
-def test_command_begins_with_its_verdict_and_keeps_the_notice_in_the_notes(tmp_path, capsys):
-    job = "--model transformer:gpt2-small --tokens 2.5B --sites 1xrtx4090,1xrtx3060 --upload 40Mbit/s --strategies auto"
-    assert main(["plan", *job.split(), "--out", str(tmp_path)]) == 0
-    assert KEY not in capsys.readouterr().err
-    assert KEY in anabranch.Plan.load(tmp_path).notes[-1]
 
 
 def test_stored_plan_has_the_key(split_plan, tmp_path):

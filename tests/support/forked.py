@@ -9,8 +9,6 @@ import warnings
 from pathlib import Path
 
 _CONTEXT = multiprocessing.get_context("forkserver" if sys.platform == "linux" else "spawn")
-if sys.platform == "linux":
-    _CONTEXT.set_forkserver_preload(["torch._dynamo", "numba", "anabranch.api.fit", "anabranch.estimators.rbm"])
 
 
 def run_program(path):
@@ -21,6 +19,7 @@ def run_program(path):
 def call_in_folder(folder, function, *arguments):
     """Call `function` in a new process that works in `folder`, and fail with its output if it does."""
     output = folder.with_name(f"{folder.name}.txt")
+    _CONTEXT.set_forkserver_preload(["torch._dynamo", "numba", "anabranch.api.fit", "anabranch.estimators.rbm"])
     process = _CONTEXT.Process(target=_call, args=(folder, output, dict(os.environ), function, arguments))
     process.start()
     try:

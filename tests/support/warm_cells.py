@@ -8,4 +8,4 @@ from warm_python import PYTHON_ENV_VAR
 
 shortcuts.schedule_as_batch()
 shortcuts.prepare_for_forking()
-sys.executable = os.environ[PYTHON_ENV_VAR]
+sys.executable = os.environ.get(PYTHON_ENV_VAR, sys.executable)  # A later test may start the server again.

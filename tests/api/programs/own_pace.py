@@ -4,9 +4,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 import torch
-from anabranch.strategies.own_pace import WINDOW, Descend, Hosting, Plan, Replica, asynchronous
 
 import anabranch
+from anabranch.strategies.parameter_server import WINDOW, Descend, Hosting, Plan, Replica, asynchronous
 
 
 @dataclass(frozen=True)

@@ -4,9 +4,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 import torch
-from anabranch.strategies.judged import mean_of
 
 import anabranch
+from anabranch.strategies.runtime.evaluation_weights import mean_of
 
 
 @dataclass(frozen=True)

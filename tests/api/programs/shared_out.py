@@ -1,10 +1,10 @@
 """One network on several ranks: by units and by layers, with a layer of my own that says how it is cut."""
 
 import torch
-from anabranch.split.layers import Divisible
 from torch import nn
 
 import anabranch
+from anabranch.models.parallel.layers import Divisible
 
 
 class Gain(nn.Module):

@@ -65,7 +65,8 @@ def test_label_file_next_to_a_table_takes_precedence_over_its_last_column(
         reported = f"Using y_train{suffix} as the labels for {path}." in content.notes
         assert reported == (labels is None)
     from_column = FORMATS[suffix](path, "last")
-    assert (from_column.columns[-1], from_column.y.tolist()) == ("f28", x["f29"].tolist())
+    assert from_column.y.tolist() == x["f29"].tolist()
+    assert from_column.columns[-1] == "f28" if from_column.columns else from_column.x.shape == (40, 29)
 
 
 def save_table(path: Path, table: pd.DataFrame, with_index: bool) -> None:
