@@ -36,10 +36,7 @@ def test_type_checking_imports_match_the_lazy_public_names(name: str) -> None:
     text = Path(package.__file__).read_text(encoding="utf-8")
     (block,) = [node for node in ast.parse(text).body if isinstance(node, ast.If)]
     named = {alias.name: node.module for node in block.body if isinstance(node, ast.ImportFrom) for alias in node.names}
-    deprecated = " ".join(line for line in text.splitlines() if "# deprecated" in line)
-    assert named == {
-        key: value for key, value in package._PUBLIC.items() if key in named or f'"{key}"' not in deprecated
-    }
+    assert named == package._PUBLIC
     assert set(getattr(package, "__all__", named)) == set(package._PUBLIC)
     assert all(hasattr(package, key) for key in package._PUBLIC if key != "MpiCommunicator")  # That starts MPI.
 
@@ -47,12 +44,8 @@ def test_type_checking_imports_match_the_lazy_public_names(name: str) -> None:
 @pytest.mark.processes
 @pytest.mark.parametrize("order", [1, -1], ids=["submodule first", "function first"])
 def test_submodule_does_not_hide_the_function_of_the_same_name(order: int) -> None:
-    imports = [
-        "from anabranch.models.mlp import Activation; from anabranch.data.fingerprint import Fingerprint",
-        "from anabranch.models import mlp; from anabranch.data import sketch",
-    ]
-    check = "import anabranch; assert mlp is anabranch.models.mlp and sketch is anabranch.data.fingerprint"
-    code = "\n".join([*imports[::order], check, "assert callable(mlp) and callable(sketch)"])
+    imports = ["from anabranch.models.mlp import Activation", "from anabranch.models import mlp"]
+    code = "\n".join([*imports[::order], "import anabranch; assert mlp is anabranch.models.mlp and callable(mlp)"])
     subprocess.run([sys.executable, "-c", code], check=True)
 
 

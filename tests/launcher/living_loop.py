@@ -15,9 +15,16 @@ life = Path(os.environ["LIFE"])
 machine = os.environ["MACHINE"]
 habits = sys.argv[1:]
 epochs = int(os.environ.get("EPOCHS", "6"))
-if (life / f"{machine}.prepares").exists():
-    print("preparing", flush=True)
-    time.sleep(100)
+
+
+def pause(order, text):
+    if (life / f"{machine}.{order}").exists():
+        print(text, flush=True)
+    while (life / f"{machine}.{order}").exists():
+        time.sleep(0.02)
+
+
+pause("prepares", "preparing")
 torch.manual_seed(0)
 x = torch.randn(40, 3, dtype=torch.float64)
 data = torch.utils.data.TensorDataset(x, x.sum(1, keepdim=True).sin() + ("shifted" in habits))
@@ -52,6 +59,7 @@ def train(first, replica):
         for inputs, targets in loader:
             optimizer.zero_grad()
             compute_loss(inputs, targets).backward()
+            pause("lingers", "lingering")
             optimizer.step()
             scheduler.step()
             follow_orders(replica.steps if replica else scheduler.last_epoch)

@@ -4,6 +4,8 @@ import json
 import re
 import shlex
 import shutil
+import signal
+import time
 from contextlib import closing
 
 import pytest
@@ -34,7 +36,7 @@ def flatten(text):
     return " ".join(text.split())
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.full_only) for seed in range(2, 6))])
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.full_only) for seed in range(2, 8))])
 def test_random_life_loses_no_saved_step_and_ends_with_equal_weights(tmp_path, seed):
     assert live(tmp_path, seed)
 
@@ -111,6 +113,56 @@ def test_friend_waits_for_the_host_and_a_plain_host_there_names_its_checkpoint(l
     record = json.loads((life.folder / "a/.anabranch/job-1/job.json").read_text())
     assert record["saved"]["site2"] >= saved
     assert record["sites"] == ["host", "site2"]
+
+
+@pytest.mark.full_only
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("signals", [1, 2])
+def test_site_finishes_its_step_after_one_signal_and_not_after_two(long_life, number, signals):
+    life = long_life
+    host = life.host(ANABRANCH_HEARTBEAT_SECONDS="60")
+    life.await_steps("a")
+    life.order("a.lingers")
+    host.await_text("lingering")
+    committed = life.read_steps()[-1]
+    for _ in range(signals):
+        host.process.send_signal(number)
+        time.sleep(scale_timeout(2))
+    life.order("a.lingers", holds=signals == 2)
+    host.process.wait(scale_timeout(40))
+    assert life.read_saved() == committed + (signals == 1)
+
+
+@pytest.mark.full_only
+def test_order_is_kept_if_the_host_first_receives_a_friends_older_state(long_life):
+    life = long_life
+    habits = ("validates", "shuffles", "saves")
+    host = life.host(*habits)
+    join = ("b", "join", host.read_token(), "--yes")
+    for run, machines in ((life.start(*join), "ab"), (host, "aaaa")):
+        life.await_steps(machines)
+        run.process.terminate()
+        run.process.wait(scale_timeout(60))
+    life.order("a.prepares")
+    host = life.host(*habits)
+    life.start(*join).await_text("Resuming from step")
+    life.order("a.prepares", holds=False)
+    life.await_steps("ab")
+    life.order("slow", holds=False)
+    host.finish()
+    assert life.read_result("a") == life.train_alone(*habits)
+
+
+@pytest.mark.full_only
+def test_friend_who_cannot_save_is_not_told_that_ctrl_c_saves(long_life):
+    host = long_life.host("out")
+    friend = long_life.start("b", "join", host.read_token(), "--yes")
+    long_life.await_steps("ab")
+    for number in range(1, 5):
+        next(long_life.folder.glob("b/job-*/run/site2")).joinpath(f"checkpoint-{number}").touch()
+    host.kill()
+    friend.await_text("too full for a checkpoint")
+    assert "press Ctrl-C" not in friend.output
 
 
 @pytest.mark.full_only
