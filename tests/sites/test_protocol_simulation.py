@@ -11,7 +11,7 @@ from site_simulation import describe_failure, simulate
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 
 
-@pytest.mark.parametrize("seed", [*range(20), 146, 198, 339, 886, 1093, 1462])
+@pytest.mark.parametrize("seed", [*range(20), 112, 146, 198, 220, 339, 886, 1093, 1462])
 def test_sites_keep_all_rules_through_random_faults(seed):
     problem, history, _ = simulate(seed)
     assert not problem, describe_failure(seed, problem, history)

@@ -95,8 +95,13 @@ class EvictionPolicy:
         """Return whether to wait on for `member`, which has been `overdue` for some seconds after the `deadline`."""
         client = self._client
         status = client.get_heartbeat(member).status
+        stay = (member, job.get_setback(member).times)
+        if any(
+            member in poll.answers and poll.step == status.step for poll in job.polls.values() if not poll.is_closed
+        ):
+            self._entered_at[stay] = client.clock  # It waits for a slower site, which is the one to blame.
         # A site that has entered while this one was waiting could not answer any sooner.
-        overdue = min(overdue, client.clock - self._entered_at[member, job.get_setback(member).times])
+        overdue = min(overdue, client.clock - self._entered_at[stay])
         if job.due_step and status.skips_to == job.due_step:  # It has answered, and must only keep moving.
             overdue = min(overdue, self._watcher.idle_seconds)
         step_seconds = status.step_seconds
