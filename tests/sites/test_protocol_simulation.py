@@ -42,14 +42,14 @@ def test_seed_is_replayed_exactly_in_another_process():
     assert printed.splitlines()[:-1] == simulate(3)[1]
 
 
-@pytest.mark.parametrize("number", [*range(5), 81])
+@pytest.mark.parametrize("number", [*range(5), 81, 91])
 def test_sites_keep_all_rules_in_exact_steps(number):
     problem, history, counts = simulate(seed := site_simulation.FIRST_EXACT_SEED + number)
     assert not problem, describe_failure(seed, problem, history)
     assert counts["exact rounds"] or counts["changes of method at a lone site"]
 
 
-@pytest.mark.parametrize("seed", [*range(4), *range(100_000, 100_008)])
+@pytest.mark.parametrize("seed", [*range(4), *range(100_000, 100_008), 100_100])
 def test_sites_keep_all_rules_through_the_relay(seed):
     problem, history, _ = simulate(seed, is_relayed=True)
     assert not problem, describe_failure(seed, problem, history, is_relayed=True)

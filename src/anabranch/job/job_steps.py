@@ -5,7 +5,17 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from anabranch.sites import REGULAR, Arrival, Commit, Membership, Repeat, StepClock, locate_share, plan_division
+from anabranch.sites import (
+    REGULAR,
+    Arrival,
+    Commit,
+    Membership,
+    Repeat,
+    StepClock,
+    leave_out_late,
+    locate_share,
+    plan_division,
+)
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.utils.notices import notice
 from anabranch.utils.shares import Ending, Parts
@@ -285,6 +295,8 @@ class JobSteps:
         site = self._membership.settings.site
         self._arrivals = commit.arrivals if commit else {site: self._describe_untimed(site)}
         self._repeat = commit.repeat if commit else None
+        if self._repeat:
+            self._arrivals = leave_out_late(self._arrivals)
 
     def _describe_untimed(self, site: str) -> Arrival:
         return Arrival(0, REGULAR, 1, max_share=self._membership.board.get_max_share(site))

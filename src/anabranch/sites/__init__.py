@@ -65,7 +65,7 @@ if TYPE_CHECKING:
         find_place,
         has_different_data,
     )
-    from anabranch.sites.log.whole_steps import Repeat, list_faulty
+    from anabranch.sites.log.whole_steps import Repeat, leave_out_late, list_faulty
     from anabranch.sites.member import Hooks, Membership, Record, Rejoined, Round
     from anabranch.sites.monitoring.job_log import JobLog
     from anabranch.sites.monitoring.progress import ProgressMeter
@@ -238,6 +238,7 @@ __all__ = [
     "is_neutral_option",
     "is_relay_address",
     "is_variable_name",
+    "leave_out_late",
     "list_faulty",
     "listen",
     "listening_locally",
@@ -279,7 +280,7 @@ export_lazily(
         "sites.log.shares": "divide_batch divide_equally fit_costs locate_share plan_division",
         "sites.log.verdicts": "DIFFERENT_WEIGHTS NEW NO_ITEMS SHIFTED SURE Arrival count_work find_place "
         "has_different_data",
-        "sites.log.whole_steps": "Repeat list_faulty",
+        "sites.log.whole_steps": "Repeat leave_out_late list_faulty",
         "sites.member": "Hooks Membership Record Rejoined Round",
         "sites.monitoring.progress": "ProgressMeter",
         "sites.processes": "SiteProcesses",

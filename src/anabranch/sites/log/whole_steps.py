@@ -53,6 +53,15 @@ def plan_repeat(arrivals: Arrivals, weights: Weights) -> Repeat | None:
     return Repeat({site: batch}, {site: UNCUT})
 
 
+def leave_out_late(arrivals: Arrivals) -> Arrivals:
+    """Return those `arrivals` of a void round whose sites share its repeat.
+
+    A site that was too late for its part could be so at every attempt. It gets none, if the others have room.
+    """
+    punctual = {site: x for site, x in arrivals.items() if x.first >= 0}
+    return punctual if sum(x.max_share or 1 for x in punctual.values()) >= 1 else arrivals
+
+
 def list_misplaced(arrivals: Arrivals) -> list[str]:
     """Return the IDs of the sites whose gradients are left out, because they are those of other batches."""
     place = find_place(arrivals.values())
