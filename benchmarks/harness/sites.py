@@ -79,7 +79,7 @@ class Hosts:
             os._exit(code)
 
     def start_coordinator(self) -> int:
-        options = ["--listen", self._listen, *(["--keys", str(self.keys.path)] if self.keys else [])]
+        options = ["--listen", self._listen, *(["--keys", str(self.keys.path)] if self.keys else ["--no-keys"])]
         return self.start(self.count - 1, "coordinator", lambda: coordinator.main(options))
 
     def poll(self, process: int) -> int | None:

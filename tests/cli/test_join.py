@@ -119,7 +119,7 @@ def test_coordinator_listens_on_loopback_only(launcher):
     socket.create_connection(("127.0.0.1", port)).close()
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.2", port))
-    assert main(["coordinator", "--listen", address]) == 2
+    assert main(["coordinator", "--no-keys", "--listen", address]) == 2
     process.send_signal(signal.SIGTERM)
     assert process.wait(scale_timeout(30)) == 0
 
@@ -147,7 +147,9 @@ def test_options_that_do_not_suit_a_site_are_rejected(arguments, message, capsys
 @pytest.mark.parametrize("path", ["direct", pytest.param("relay", marks=pytest.mark.core)])
 def test_job_is_watched_while_a_site_fails_and_no_file_or_log_holds_a_token(path, launcher, tmp_path, capsys):
     keys = ["--keys", str(tmp_path / "keys")]
-    launcher.start("coordinator", "coordinator", "--listen", "127.0.0.1:0", *(keys if path == "relay" else []))
+    launcher.start(
+        "coordinator", "coordinator", "--listen", "127.0.0.1:0", *(keys if path == "relay" else ["--no-keys"])
+    )
     launcher.await_text("coordinator", "Only this machine")
     address, tokens = re.search(r"--join (\S+)", launcher.read("coordinator"))[1], []
 

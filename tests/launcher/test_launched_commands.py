@@ -146,8 +146,8 @@ def test_job_of_format_1_opens_and_a_newer_one_is_named(fail):
     (JobFolder(1).path).mkdir(parents=True)
     path = JobFolder(1).path / "job.json"
     path.write_text('{"format": 1, "command": ["sh"], "state": "begun", "listen": "0.0.0.0:29400"}')
-    assert JobFolder.list_all()[-1].read() == JobRecord(["sh"], "begun", listen="0.0.0.0:29400")
-    path.write_text('{"format": 5}')
+    assert JobFolder.list_all()[-1].read() == JobRecord(["sh"], "begun", listen="0.0.0.0:29400", has_own_data=True)
+    path.write_text('{"format": 99}')
     assert "from a newer release" in fail("host", "--", "sh")
     path.write_text("{")
     assert "is damaged" in fail("host", "--", "sh")

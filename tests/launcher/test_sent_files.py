@@ -39,7 +39,7 @@ def choose(command, sent=(), earlier=None, outputs=(), sends_nothing=False):
 
 
 def list_names(*arguments, **options):
-    return [each.name for each in choose(*arguments, **options).offer.files]
+    return sorted(each.name for each in choose(*arguments, **options).offer.files)
 
 
 @pytest.mark.parametrize(
@@ -64,7 +64,7 @@ def test_offered_command_has_no_path_of_this_machine(folder):
     for python in (sys.executable, "venv/bin/python"):
         offer = choose(f"{python} {folder}/train.py --data={folder}/data/a.txt").offer
         assert offer.command == [Path(python).name, "train.py", "--data=data/a.txt"]
-        assert [each.name for each in offer.files] == ["data/a.txt", "train.py"]
+        assert sorted(each.name for each in offer.files) == ["data/a.txt", "train.py"]
 
 
 def test_hidden_files_keys_outputs_and_links_out_of_the_folder_stay_even_if_all_is_sent(folder, capsys):
@@ -85,7 +85,12 @@ def test_list_stays_fixed_at_a_resume_but_follows_edits_and_takes_further_paths(
     write("data/new.txt", "results/model.bin")
     write("train.py", text="edited")
     second = choose("python train.py data results", ["helper.py"], first)
-    assert [each.name for each in second.offer.files] == ["data/a.txt", "data/deep/b.txt", "helper.py", "train.py"]
+    assert sorted(each.name for each in second.offer.files) == [
+        "data/a.txt",
+        "data/deep/b.txt",
+        "helper.py",
+        "train.py",
+    ]
     assert second.offer.files[-1].digest != first.offer.files[-1].digest
 
 
@@ -121,10 +126,10 @@ def test_train_offers_only_its_data_unless_it_needs_code():
     write("options.toml", text='[data]\ndata = "data/a.txt"\ntest_data = "data/deep/b.txt"\n')
     offer = choose("anabranch train --config options.toml --model gpt --out out").offer
     assert offer.data_arguments == ["--data=data/a.txt", "--test-data=data/deep/b.txt"]
-    assert [each.name for each in offer.files] == ["data/a.txt", "data/deep/b.txt"]
+    assert sorted(each.name for each in offer.files) == ["data/a.txt", "data/deep/b.txt"]
     offer = choose("anabranch train data/a.txt --model helper:make").offer
     assert offer.data_arguments is None
-    assert [each.name for each in offer.files] == ["data/a.txt", "helper.py"]
+    assert sorted(each.name for each in offer.files) == ["data/a.txt", "helper.py"]
 
 
 @pytest.mark.parametrize(
@@ -147,12 +152,12 @@ def test_paths_work_as_people_write_them(folder, monkeypatch, word, short, names
     write("tables/split=train/0.csv")
     offer = choose(f"tool run {word.format(root=folder)}").offer
     assert offer.command[2] == short
-    assert [each.name for each in offer.files] == names
+    assert sorted(each.name for each in offer.files) == names
 
 
 def test_output_options_send_nothing_but_their_folders_are_made():
     offer = choose("python train.py --output_dir . --run_name data --save_dir out --out nets/final.pt").offer
-    assert [each.name for each in offer.files] == ["train.py"]
+    assert sorted(each.name for each in offer.files) == ["train.py"]
     assert offer.folders == ("data", "nets", "out")
 
 
@@ -184,7 +189,7 @@ def test_observed_read_overrides_a_guess_and_an_observed_write_keeps_a_file_back
     shared = choose_files(
         ["tool", "--out", "out", "--metrics", "log.csv"], (), None, (), sends_nothing=False, seen=seen
     )
-    assert [each.name for each in shared.offer.files] == ["helper.py", "out/vocabulary.txt"]
+    assert sorted(each.name for each in shared.offer.files) == ["helper.py", "out/vocabulary.txt"]
 
 
 def test_withdrawn_path_stays_back_until_it_is_sent_again():

@@ -39,7 +39,7 @@ def read_options(command):
 def test_commands_carry_the_batch_the_steps_and_the_layout(gpus, batch):
     plan = make_plan(gpus=gpus, global_batch=batch, coordinator="10.0.0.1:7", data="tokens")
     coordinator, *sites = plan.rows[0].commands
-    assert coordinator == "anabranch coordinator --listen 10.0.0.1:7"
+    assert coordinator == "anabranch coordinator --no-keys --listen 10.0.0.1:7"
     assert [read_options(site)["--site"] for site in sites] == ["0/2", "1/2"]
     options = read_options(sites[0])
     assert 2 * int(options["--batch-size"]) * int(options["--accumulate"]) == batch

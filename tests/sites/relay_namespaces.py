@@ -160,7 +160,7 @@ def main():
     fork("gateway1", run_proxy)
     wait_until(lambda: all((FOLDER / name).exists() for name in ("relayed", "direct", "proxied", "proxy")))
     fork(None, coordinator.main, ["--listen", f"{HUB}:443", "--keys", str(keys.path)])
-    fork(None, coordinator.main, ["--listen", "127.0.0.1:29400"])
+    fork(None, coordinator.main, ["--no-keys", "--listen", "127.0.0.1:29400"])
     processes = [
         fork(f"site{number}", run_site, number, rank, f"https://{HUB}", token.reveal())
         for number, token in enumerate(tokens)

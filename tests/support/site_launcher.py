@@ -34,6 +34,6 @@ class Launcher:
         assert text in self.read(name)
 
     def start_coordinator(self):
-        process = self.start("coordinator", "coordinator", "--listen", "127.0.0.1:0")
+        process = self.start("coordinator", "coordinator", "--no-keys", "--listen", "127.0.0.1:0")
         self.await_text("coordinator", "--site NAME")
         return process, re.search(r"--join (\S+)", self.read("coordinator"))[1]

@@ -23,7 +23,7 @@ from anabranch.check.evidence import Evaluation
 from anabranch.check.findings import describe_rule, list_warnings
 from anabranch.check.patches import has_dropout
 from anabranch.check.requests import Draws, Noise, Outcome, Request, Steps, TakeStep
-from anabranch.check.sketches import sketch
+from anabranch.feed.digests import sketch
 from anabranch.hosted.check_report import TOO_FEW_STEPS, CheckedJob, CheckReport, Progress, TimedShare
 from anabranch.hosted.fingerprint import Fingerprint, measure_change
 from anabranch.hosted.measurements import Measurements

@@ -19,17 +19,17 @@ from anabranch.errors import UsageError
 from anabranch.sites.monitoring.job_log import JobLog
 from anabranch.sites.monitoring.monitor import JobMonitor, Status
 from anabranch.sites.transport.addresses import DEFAULT_PORT, listen
-from anabranch.sites.transport.relay.keys import KeyFolder
+from anabranch.sites.transport.relay.keys import DEFAULT_KEYS, KeyFolder
 from anabranch.sites.transport.relay.tokens import format_host
-from anabranch.utils.command_line import parse_options
+from anabranch.utils.command_line import NOT_NEGATABLE, parse_options
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
 from anabranch.utils.output import has_timestamps, print_line, print_wrapped, stamping_logs
 from anabranch.utils.platforms import IS_WINDOWS, raise_open_file_limit
 
 DESCRIPTION = """\
-With --keys, the coordinator relays all traffic over one TLS port, and sites connect only outward, each with a token
-from `anabranch invite`. The same port serves a status page. Without --keys, the weights travel directly between the
+The coordinator relays all traffic over one TLS port, and sites connect only outward, each with a token from
+`anabranch invite`. The same port serves a status page. With --no-keys, the weights travel directly between the
 sites, which needs a private network. The coordinator stores no weights, and can be restarted at any time.
 """
 _REFRESH_SECONDS = 0.25
@@ -40,25 +40,28 @@ class Arguments:
     """Options of `anabranch coordinator`."""
 
     keys: Annotated[str | None, tyro.conf.arg(metavar="DIR")] = None
-    """Directory of the certificate and of the record of the tokens, which is created on first use.
-    Without it, connections are neither authenticated nor encrypted, so use a private network or a VPN."""
-    listen: Annotated[str, tyro.conf.arg(metavar="HOST:PORT")] = f"127.0.0.1:{DEFAULT_PORT}"
+    """Directory of the certificate and of the record of the tokens, which is created on first use. Default: keys."""
+    no_keys: Annotated[bool, NOT_NEGATABLE] = False
+    """Take the direct path, whose connections are neither authenticated nor encrypted. Use a private network."""
+    listen: Annotated[str, tyro.conf.arg(metavar="HOST:PORT")] = f"0.0.0.0:{DEFAULT_PORT}"
     """Address to listen on. HOST alone keeps the default port, and port 0 takes a free one.
-    With --keys, the default is 0.0.0.0:29400, which other machines can reach."""
+    With --no-keys, the default is 127.0.0.1:29400, which other machines cannot reach."""
 
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch coordinator` with the command-line `arguments` until a signal ends it, and return 0."""
     parse = partial(parse_options, Arguments, arguments, "anabranch coordinator", DESCRIPTION, main_flag="--listen")
     options = parse()
-    if options.keys is not None:  # Only a port that asks for tokens is public by default.
-        options = parse(Arguments(listen=f"0.0.0.0:{DEFAULT_PORT}"))
+    if options.no_keys and options.keys is not None:
+        raise UsageError("--keys cannot be combined with --no-keys. Remove one of them.")
+    if options.no_keys:  # Only a port that asks for tokens is public by default.
+        options = parse(Arguments(listen=f"127.0.0.1:{DEFAULT_PORT}"))
     stopped = threading.Event()
     raise_open_file_limit()
     with listen(options.listen) as listener, stamping_logs():
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: stopped.set())
-        hosting = _host_store(listener) if options.keys is None else _host_relay(listener, options.keys)
+        hosting = _host_store(listener) if options.no_keys else _host_relay(listener, options.keys or DEFAULT_KEYS)
         with hosting as read_status:
             _watch(read_status, stopped)
             has_sites = read_status()["state"] == "running"
@@ -112,7 +115,7 @@ def _host_store(listener: socket.socket) -> Iterator[Callable[[], Status]]:
     """Serve `listener` as a torch store, and yield a function that returns the job's status and publishes it."""
     if IS_WINDOWS:
         listener.close()
-        raise UsageError("On Windows, a coordinator needs keys. Add --keys keys, and invite each site with those.")
+        raise UsageError("On Windows, a coordinator needs keys. Remove --no-keys, and invite each site.")
     from torch.distributed import TCPStore
 
     from anabranch.sites.log.job import Job
@@ -132,7 +135,7 @@ def _host_store(listener: socket.socket) -> Iterator[Callable[[], Status]]:
     )
     _announce(host, port, "", "--site NAME")
     if not address.is_loopback:
-        notice("Connections are neither authenticated nor encrypted. Use a private network or a VPN, or pass --keys.")
+        notice("Connections are neither authenticated nor encrypted. Use a private network, or remove --no-keys.")
     coordinator = Coordinator(local, port, store)
     coordinator.reserve()
     monitor = JobMonitor()

@@ -12,7 +12,7 @@ from anabranch.errors import StorageError, UsageError
 from anabranch.launcher.folder import JobFolder
 from anabranch.launcher.jobs import find_meant_job
 from anabranch.sites.transport.addresses import check_address
-from anabranch.sites.transport.relay.keys import KeyFolder, check_name
+from anabranch.sites.transport.relay.keys import DEFAULT_KEYS, KeyFolder, check_name
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
@@ -31,7 +31,7 @@ class Arguments:
     name: Annotated[str, tyro.conf.Positional, tyro.conf.arg(metavar="NAME")]
     """Name of the site. A name K/N, such as 0/2, makes it read only part K of N parts of the data."""
     keys: Annotated[str | None, tyro.conf.arg(metavar="DIR")] = None
-    """The directory that `anabranch coordinator --keys` uses. Default: that of this folder's `anabranch host`."""
+    """The directory of the keys. Default: that of this folder's `anabranch host` or `anabranch coordinator`."""
     read_only: bool = False
     """Make a token that can only read the status of the job."""
     address: Annotated[str | None, tyro.conf.arg(metavar="HOST:PORT")] = None
@@ -68,10 +68,13 @@ def find_keys(folder: str | None, number: int | None) -> tuple[KeyFolder, JobFol
         raise UsageError("--keys cannot be combined with --job. Remove one of them.")
     if folder:
         return KeyFolder(Path(folder)), None
-    if folder is not None or (job := find_meant_job(number)) is None:
+    job = find_meant_job(number) if folder is None else None
+    if folder is None and job is None and (keys := KeyFolder(Path(DEFAULT_KEYS))).certificate.exists():
+        return keys, None
+    if job is None:
         raise UsageError(
             "--keys is missing. Pass the directory that `anabranch coordinator --keys` uses, or run this in the folder "
-            "of `anabranch host`."
+            "of `anabranch host` or `anabranch coordinator`."
         )
     if job.read().token_file:
         raise UsageError("This folder's job uses a coordinator that runs elsewhere. Run this there, with its --keys.")

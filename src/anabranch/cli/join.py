@@ -65,8 +65,7 @@ def main(arguments: Sequence[str]) -> int:
     if token is None or (of_train and _names_data(of_train)):
         return _train(others, [*arguments[:1]])
     options = parse_plain_options(JoinOptions, of_launcher, "anabranch join", DESCRIPTION)
-    restart = ["--overwrite"] if options.new else []
-    return join_offered_job(token, options, partial(_train, [*of_train, *restart]), needs_data=bool(of_train))
+    return join_offered_job(token, options, partial(_train, of_train, is_new=options.new), needs_data=bool(of_train))
 
 
 def _is_positional(word: str) -> bool:
@@ -113,11 +112,11 @@ def _names_data(arguments: Sequence[str]) -> bool:
     return is_named or bool({"data", "config", "resume"} & list_flags(arguments))
 
 
-def _train(arguments: Sequence[str], job: Sequence[str]) -> int:
+def _train(arguments: Sequence[str], job: Sequence[str], *, is_new: bool = False) -> int:
     """Train as a site with the user's `arguments`. `job` has the token, and then any arguments from its host."""
     from anabranch.cli import train
     from anabranch.cli.site_arguments import list_joining_arguments
 
     arguments = [*job[1:], *arguments]
     _parse(arguments)
-    return train.main([*arguments, *list_joining_arguments(keep_token(job[0]), arguments)])
+    return train.main([*arguments, *list_joining_arguments(keep_token(job[0]), arguments, is_new=is_new)])

@@ -14,7 +14,7 @@ import traceback
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from typing import TextIO
 
 from anabranch import __version__
@@ -58,6 +58,8 @@ RERUN_HINT = "Stopped immediately. Finished runs are kept. To resume, run the sa
 DATA_COMMANDS = ("train", "simulate", "compare")  # They take a dataset as a positional argument.
 CURRENT_TYRO_COMMANDS = ("plan",)  # Their options use annotations that tyro 0.8 lacks.
 SELF_RESUMING_COMMANDS = ("simulate", "compare", "reproduce")
+_HIDDEN_TOKEN = "ANABRANCH_HIDDEN_TOKEN"
+_TOKEN = re.compile(r"anabranch\d+\.[\w.-]{40}")
 _COMMAND_HINTS = dict.fromkeys(
     ("stop", "pause", "cancel", "kill"),
     "Press Ctrl-C in the job's terminal. It saves, and the same command resumes it.",
@@ -67,6 +69,8 @@ _COMMAND_HINTS = dict.fromkeys(
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a command and return its exit code: 0 on success, 1 on failure, 2 for a usage error, 130 after Ctrl-C."""
     arguments = list(sys.argv[1:] if argv is None else argv)
+    if argv is None and arguments[:1] in (["join"], ["status"]):
+        arguments = _hide_token(arguments)
     escape_unencodable_output()
     if arguments and has_command(arguments[0], arguments[1:]):  # It must get the user's own environment.
         with ignoring_launcher():
@@ -83,6 +87,17 @@ def main(argv: Sequence[str] | None = None) -> int:
         del os.environ["MPLBACKEND"]
     with ignoring_launcher(_last_value_of("--backend", arguments) in SINGLE_PROCESS_BACKENDS):
         return _run_and_handle_errors(arguments)
+
+
+def _hide_token(arguments: list[str]) -> list[str]:
+    """Start this program again if a token is among its `arguments`, which all users can read. Then return those."""
+    if token := os.environ.pop(_HIDDEN_TOKEN, None):
+        return [token if word == _HIDDEN_TOKEN else word for word in arguments]
+    token = next(filter(_TOKEN.search, takewhile(lambda word: word != "--", arguments)), None)
+    if token and os.name == "posix":  # On Windows, only an administrator can read them.
+        words = [_HIDDEN_TOKEN if word == token else word for word in sys.orig_argv[1:]]
+        os.execve(sys.executable, [sys.executable, *words], os.environ | {_HIDDEN_TOKEN: token})
+    return arguments
 
 
 def _run_and_handle_errors(arguments: list[str]) -> int:

@@ -128,7 +128,8 @@ class Arguments:
     backup: Annotated[str | None, _option("URL")] = None
     """Place below which the commands give each site a backup, such as s3://bucket/job."""
     coordinator: Annotated[str | None, _option("ADDRESS")] = None
-    """Address at which the sites meet: https://HOST:PORT through the relay, or HOST:PORT on the direct path."""
+    """Address at which the sites meet: https://HOST:PORT through the relay, or HOST:PORT on the direct path.
+    Default: a relay."""
     coordinator_bandwidth: Annotated[str | None, _option("RATE", "it shares the link of a site")] = None
     """Bandwidth of a relay that is at none of the sites."""
     verbose: Annotated[bool, tyro.conf.FlagCreatePairsOff] = False

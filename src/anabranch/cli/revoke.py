@@ -24,7 +24,7 @@ class Arguments:
     name: Annotated[str, tyro.conf.Positional, tyro.conf.arg(metavar="NAME")]
     """The name that was passed to `anabranch invite`."""
     keys: Annotated[str | None, tyro.conf.arg(metavar="DIR")] = None
-    """The directory that `anabranch coordinator --keys` uses. Default: that of this folder's `anabranch host`."""
+    """The directory of the keys. Default: that of this folder's `anabranch host` or `anabranch coordinator`."""
     job: Annotated[int | None, tyro.conf.arg(metavar="N")] = None
     """The number of the job of `anabranch host`, if this folder has several. Default: the running one."""
 

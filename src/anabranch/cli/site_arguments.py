@@ -6,6 +6,7 @@ from pathlib import Path
 
 from anabranch.errors import UsageError
 from anabranch.hosted.site import HostedSite, process
+from anabranch.launcher.folder import SiteFolder
 from anabranch.sites import check_same_coordinator, choose_address, read_token
 from anabranch.training.config.arguments import TrainArguments, list_flags, list_named_options, parse
 from anabranch.training.run_directory import RunDirectory, split_run_step
@@ -16,8 +17,8 @@ from anabranch.utils.platforms import FORBIDDEN_IN_FILE_NAMES
 _RESUMING = {"overwrite", "resume", "auto_resume"}
 
 
-def list_joining_arguments(token_file: str, arguments: Sequence[str]) -> list[str]:
-    """Return what `anabranch join` adds to the user's `arguments`, for the token in `token_file`."""
+def list_joining_arguments(token_file: str, arguments: Sequence[str], *, is_new: bool = False) -> list[str]:
+    """Return what `anabranch join` adds to the user's `arguments`, for `token_file`. With --new, the site `is_new`."""
     token = read_token(token_file=token_file)
     assert token is not None
     passed = list_flags(arguments)
@@ -30,7 +31,10 @@ def list_joining_arguments(token_file: str, arguments: Sequence[str]) -> list[st
     added = [*_list_site_arguments(token_file, address, passed), "--wait-for-job"]
     if not passed & {"out", "resume"}:
         name = FORBIDDEN_IN_FILE_NAMES.sub("-", token.name.replace("/", "-of-")).strip(".") or "site"
-        added.append(f"--out={Path('runs', name)}")
+        out = SiteFolder.of_token(token).choose_run(name, is_new=is_new) if token.hosts else Path("runs", name)
+        added.append(f"--out={out}")
+    elif is_new:
+        return added  # `train` refuses a directory that has a run, and names its options.
     if not passed & _RESUMING:
         added.append("--auto-resume")
     return added
@@ -41,6 +45,7 @@ def list_hosted_arguments(hosted: HostedSite, arguments: Sequence[str], options:
     passed = list_flags(arguments) | list_named_options(arguments, options)
     if "token_file" in passed and options.parallel.token_file == hosted.token_file:
         return []  # This is a rank that the command has started itself.
+    process.check_training()
     own_file = options.parallel.token_file if "token_file" in passed else None
     check_same_coordinator(hosted.token_file, options.parallel.join if "join" in passed else None, None, own_file)
     token = read_token(token_file=hosted.token_file)
@@ -50,7 +55,8 @@ def list_hosted_arguments(hosted: HostedSite, arguments: Sequence[str], options:
     if "resume" in passed:
         return added
     is_named = "out" in passed and options.run.out
-    out = hosted.move_output(str(options.run.out) if is_named else Path("runs", hosted.run_name))
+    name = hosted.run_name if process.job_number == 1 else f"{hosted.run_name}-training-{process.job_number}"
+    out = hosted.move_output(str(options.run.out) if is_named else Path("runs", name))
     if not passed & _RESUMING and (not is_named or Path(out).resolve() in hosted.list_checkpoints()):
         added.append("--auto-resume")
         if hosted.read_lineage():

@@ -63,7 +63,7 @@ def main(arguments: Sequence[str]) -> int:
     if is_hosted():
         arguments = [*arguments, *list_hosted_arguments(HostedSite.read(), arguments, options)]
         options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
-        process.open_sites += 1
+        process.open_site()
     if options.run.backup is None:
         code = _train(arguments, options)
     else:
@@ -71,6 +71,7 @@ def main(arguments: Sequence[str]) -> int:
             code = _train(completed, parse(completed, "anabranch train", DESCRIPTION, TrainArguments))
     if is_hosted() and not code:
         HostedSite.read().withdraw_receipt("unfinished")
+        process.end_training()
     return code
 
 

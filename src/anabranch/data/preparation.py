@@ -22,7 +22,7 @@ from anabranch.data.tables.schema import TableSchema
 from anabranch.data.targets import LogScaling, read_target_scaling
 from anabranch.utils.formatting import format_amount
 
-FORMAT = 11
+FORMAT = 12
 
 NO_TEST_SET = "No test set is held out, so the test scores are those of training examples. New data will score worse."
 """The note of data whose test fraction is 0."""

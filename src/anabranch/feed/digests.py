@@ -16,6 +16,7 @@ from torch import Tensor
 SAMPLED_VALUES = 4096
 """The most values of a tensor or a list that a digest reads."""
 
+_SKETCH_LENGTH = 256
 _MAX_PATH = 1000
 _MARKED_LEAVES = 64
 _MARKS = 1 << 20
@@ -55,19 +56,24 @@ def _project(values: np.ndarray[Any, Any]) -> float:
     return 0.0 if is_constant else float(centered @ _WEIGHTS[: len(values)]) / length
 
 
-def hash_value(value: Any, checksum: int = 0) -> int:
-    """Return the checksum of the texts, numbers and arrays in `value`. Jobs have stored it, so it must not change."""
+def hash_value(value: Any, checksum: int = 0, *, is_portable: bool = False) -> int:
+    """Return the checksum of the texts, numbers and arrays in `value`. Jobs have stored it, so it must not change.
+
+    One that `is_portable` leaves out the part of a path that differs between machines.
+    """
+    if is_portable and isinstance(value, str):
+        value = _shorten_path(value)
     if isinstance(value, str | bytes | Number):
         return zlib.crc32(ascii(value).encode(), checksum)
     if isinstance(value, Mapping):
-        return hash_value([value[key] for key in sorted(value, key=str)], checksum)
+        return hash_value([value[key] for key in sorted(value, key=str)], checksum, is_portable=is_portable)
     if isinstance(value, Sequence):
         for item in value:
-            checksum = hash_value(item, checksum)
+            checksum = hash_value(item, checksum, is_portable=is_portable)
     elif isinstance(value, Tensor) and value.layout == torch.strided:
         return zlib.crc32(value.detach().real.to("cpu", torch.float32).numpy().tobytes(), checksum)
     elif isinstance(value, np.ndarray) and value.dtype == object:
-        return hash_value(value.tolist(), checksum)
+        return hash_value(value.tolist(), checksum, is_portable=is_portable)
     elif hasattr(value, "tobytes"):  # an array or an image
         return zlib.crc32(value.tobytes(), checksum)
     return checksum
@@ -100,3 +106,34 @@ def iter_leaves(value: Any) -> Iterator[bytes | Tensor]:
         is_numeric = array.dtype.kind in "biuf"
         kind = np.int64 if array.dtype.kind in "biu" and array.dtype != np.uint8 else np.float64
         yield from [torch.from_numpy(array.astype(kind))] if is_numeric else iter_leaves(array.astype(str).tolist())
+
+
+def sketch(values: Tensor) -> list[float]:
+    """Return a count sketch of the flat `values`. Two of them lie about as far apart as their values do.
+
+    Example:
+        >>> from anabranch.hosted.fingerprint import measure_change
+        >>> x = torch.linspace(0, 1, 10_000)
+        >>> round(measure_change(sketch(x), sketch(0.9 * x)), 3)
+        0.1
+    """
+    draws = np.random.RandomState(0).randint(2 * _SKETCH_LENGTH, size=len(values))  # NumPy never changes this stream.
+    signed = values.double().numpy() * (1 - 2 * (draws % 2))
+    return [float(f"{x:.7g}") for x in np.bincount(draws // 2, signed, _SKETCH_LENGTH)]
+
+
+def digest_values(data: object) -> tuple[int, list[float]]:
+    """Return the checksum of the shapes, integers and texts in `data`, and the sketch of the rest."""
+    checksum = 0
+    samples = [torch.zeros(0, device="cpu")]
+    for leaf in iter_leaves(data):
+        if isinstance(leaf, bytes):
+            checksum = zlib.crc32(leaf, checksum)
+            continue
+        checksum = zlib.crc32(repr(tuple(leaf.shape)).encode(), checksum)
+        if leaf.is_floating_point() or leaf.dtype == torch.uint8:  # Those may be the pixels of a decoded image.
+            stride = (leaf.numel() // SAMPLED_VALUES) | 1
+            samples.append(leaf.flatten()[::stride].cpu().float().nan_to_num(0.0, 0.0, 0.0))
+        else:
+            checksum = zlib.crc32(leaf.cpu().long().numpy().tobytes(), checksum)
+    return checksum, sketch(torch.cat(samples))

@@ -53,7 +53,7 @@ class JobMeasurements:
 
 def read_checked() -> Measurements:
     """Return what the launcher's check has measured for the training that this process now begins, if anything."""
-    return Measurements.parse(HostedSite.read().measurements if is_hosted() and not process.has_trained else None)
+    return Measurements.parse(HostedSite.read().measurements if is_hosted() and process.is_first_training else None)
 
 
 class JobNotes:

@@ -14,7 +14,7 @@ from anabranch.errors import UsageError
 from anabranch.feed.cutting import Capacity, StepPart, WholeBatch, cut_batch
 from anabranch.feed.digests import hash_value, mark_batch
 from anabranch.feed.notes import JobNotes
-from anabranch.feed.recipe import KEEPS_ORDER, SEEDS, FirstSite, Recipe
+from anabranch.feed.recipe import KEEPS_ORDER, NEEDS_SAME_DATA, SEEDS, FirstSite, Recipe
 from anabranch.feed.source import ExampleSource
 from anabranch.seeding import derive_seed, generator, have_generators_advanced, private_generators
 from anabranch.sites import SiteProcesses
@@ -185,7 +185,7 @@ class JobOrder:
 
     def hash_order(self) -> int:
         """Return a checksum of the length and of the first batch."""
-        return hash_value([self.seek(0, 0), self.source.length])
+        return self._hash([self.seek(0, 0), self.source.length])
 
     def hash_data(self, seed: int = 0) -> int:
         """Return a checksum of the order and of a few examples, whose random augmentation has that `seed`."""
@@ -194,7 +194,17 @@ class JobOrder:
         if self.source.is_stream:
             return self.hash_order()
         indices = list(islice(chain.from_iterable(self.seek(0, 0)), _HASHED_EXAMPLES))
-        return hash_value(self.source.summarize(indices, hash_value, seed), self.hash_order())
+        return hash_value(self.source.summarize(indices, self._hash, seed), self.hash_order())
+
+    def hash_fixed_data(self) -> int:
+        """Like `hash_data`, but without examples that change with each loading if the job compares that checksum."""
+        checksum = self.hash_data()
+        is_random = self.recipe.checksum & NEEDS_SAME_DATA and self.hash_data() != checksum
+        return self.hash_order() if is_random else checksum
+
+    @property
+    def _hash(self) -> Callable[[Any], int]:
+        return partial(hash_value, is_portable=bool(self.recipe.checksum & NEEDS_SAME_DATA))
 
 
 class _Indices:

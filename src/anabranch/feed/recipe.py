@@ -17,7 +17,9 @@ KEEPS_ORDER = 1 << 33
 """The bit of a job whose passes begin with the first site's random state, and not with a seed of the job's own."""
 TAKES_MICROBATCHES = 1 << 34
 """The bit of a user's own loop whose batch is a step of Accelerate's, of which the sites take whole microbatches."""
-MAX_NUMBER = 1 << 35
+NEEDS_SAME_DATA = 1 << 35
+"""The bit of a hosted job that refuses a site with other examples."""
+MAX_NUMBER = 1 << 36
 """The limit of all numbers in a recipe."""
 
 

@@ -26,6 +26,7 @@ from anabranch.feed.recipe import (
     COUNTS_DATA,
     KEEPS_ORDER,
     MAX_NUMBER,
+    NEEDS_SAME_DATA,
     SEEDS,
     TAKES_MICROBATCHES,
     FirstSite,
@@ -41,10 +42,10 @@ from anabranch.feed.weighing import Count, PartWeights
 from anabranch.hosted.site import HostedSite
 from anabranch.job.elastic_group import ElasticGroup
 from anabranch.optim.scaling import adopt_scalings
-from anabranch.sites import NO_ITEMS, SiteProcesses, describe_gain, get_name, make_definition_error
+from anabranch.sites import NO_ITEMS, SiteProcesses, describe_gain, make_definition_error
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.utils import gpus
-from anabranch.utils.formatting import escape_unprintable, format_count
+from anabranch.utils.formatting import format_count
 from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
@@ -108,6 +109,7 @@ class SplitFeed(Feed):
         self._examples = examples
         self._is_weighted = is_weighted
         hosted = HostedSite.read() if is_hosted() else None
+        self._hosted = hosted
         self._is_host = bool(hosted and hosted.is_first)
         self._is_new_hosted = bool(
             hosted and (hosted.seed is not None or hosted.check)
@@ -277,11 +279,11 @@ class SplitFeed(Feed):
         self._undo.callback(source.close)
         proposal = Recipe(*self.processes.broadcast(*proposal))
         is_resumed = bool(self.state.any())
-        flags = COUNTS_DATA | proposal.checksum | self._choose_order(source)
+        flags = COUNTS_DATA | proposal.checksum | self._choose_order(source) | self._choose_data_rule()
         order = JobOrder(source, proposal._replace(checksum=flags), limit)
         if self.processes.size > 1:
             self._check_same_data(order)
-        own_checksum = order.hash_data()
+        own_checksum = order.hash_fixed_data()
         proposal = proposal._replace(checksum=flags + own_checksum)
         self._gpus = own.gpus if own else 1
         recipe = self._agree(proposal, stored or own, is_stored=stored is not None)
@@ -292,7 +294,8 @@ class SplitFeed(Feed):
             check_one_microbatch(proposal, recipe)
         if recipe != proposal:
             order = JobOrder(source, recipe, limit)
-            own_checksum = order.hash_data()
+            own_checksum = order.hash_fixed_data()
+        own_checksum = self._compare_data(recipe, own_checksum)
         if self._keeps_order(source, recipe):
             source.close()
             source.rewind()
@@ -325,6 +328,32 @@ class SplitFeed(Feed):
         if self.state.any():
             return self._get_stored().checksum & KEEPS_ORDER
         return KEEPS_ORDER if self._is_new_hosted or isinstance(source, RowSource) else 0
+
+    def _choose_data_rule(self) -> int:
+        """Return `NEEDS_SAME_DATA` if the job has that bit, or would get it from this site."""
+        if self.state.any():
+            return self._get_stored().checksum & NEEDS_SAME_DATA
+        hosted = self._hosted
+        return NEEDS_SAME_DATA if hosted and hosted.data != "own" and not (self._is_weighted or hosted.check) else 0
+
+    def _compare_data(self, recipe: Recipe, checksum: int) -> int:
+        """Return what stands for this site's data in the job, given their `checksum`, or refuse them."""
+        rule = self._hosted.data if self._hosted else "same"
+        if rule == "matched":  # The fingerprint allows for rounding, which a checksum cannot.
+            return recipe.checksum % SEEDS
+        if rule == "own" or checksum == recipe.checksum % SEEDS or not recipe.checksum & NEEDS_SAME_DATA:
+            return checksum
+        if self._hosted:
+            self._hosted.leave_receipt("other data")
+        remedy = (
+            "To continue with these, pass --own-data to `anabranch host`, or --new to start another job."
+            if self._is_host
+            else "If each site is meant to have data of its own, the host must pass --own-data."
+        )
+        raise UsageError(
+            "This site has other examples than those with which the job has begun, or another order, so it could "
+            f"train on what was held out. {_OTHER_DATA_CAUSES} {remedy}"
+        )
 
     def _keeps_order(self, source: ExampleSource, recipe: Recipe) -> bool:
         """Return whether the passes over `source` need the first site's random state."""
@@ -640,21 +669,6 @@ class SplitFeed(Feed):
         if not self._is_in_part:
             self.notes.generators.follow()
         self._report_share()
-        self._report_other_data()
-
-    def _report_other_data(self) -> None:
-        """Tell the host of a job about each site that has other examples, which may include its test examples."""
-        membership = self._sites.membership if self._sites and self._is_host and not self._is_weighted else None
-        arrivals = membership.last.arrivals if membership and membership.last else {}
-        if not (membership and (site_arrival := arrivals.get(membership.settings.site)) and site_arrival.data_size):
-            return
-        for site in (
-            site for site, each in arrivals.items() if each.data_size and each.data_id != site_arrival.data_id
-        ):
-            self._warn(
-                f"The site {escape_unprintable(get_name(site))} has other examples than this one, or another order. If "
-                f"it trains on any that this one holds out, the scores here may be too good. {_OTHER_DATA_CAUSES}"
-            )
 
     def _report_share(self) -> None:
         """Print the site's share and the job's gain if that share has changed, but at most once in a minute."""

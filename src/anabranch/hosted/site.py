@@ -2,6 +2,7 @@
 
 import json
 import os
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -9,12 +10,14 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from anabranch.errors import StorageError
+from anabranch.errors import StorageError, UsageError
 from anabranch.utils.files import write_json
 from anabranch.utils.launch_info import HOSTED, get_launcher_rank, is_hosted
 from anabranch.utils.platforms import delete_tree
 
-Event = Literal["python", "joined", "refused", "checked", "lacks seeds", "counts batches", "unfinished", "unsaved"]
+Event = Literal[
+    "python", "joined", "refused", "checked", "lacks seeds", "counts batches", "unfinished", "unsaved", "other data"
+]
 
 NOT_JOINED = 3
 """The launcher's exit code after a command that has succeeded, or has trained, without being a site."""
@@ -30,14 +33,16 @@ COPIES = "saved"
 
 Consent = Literal["exact", "auto"]
 
-OutputRule = Literal["set aside", "continue", "extend"]
-"""What a new job does with another's checkpoints in a loop's `out`. To "extend" them, it must take a step."""
+DataRule = Literal["same", "matched", "own"]
+"""Whether a site's examples must be the job's, are known to be, or may be its own."""
 
 _OUTPUTS = "outputs.json"
 _CONSENT = "consent.json"
 _LINEAGE = "lineage.json"
 _FORMAT = 1  # of the site's notes
 _KEPT_CHECKPOINTS = 10
+_BEGUN = "begun-"
+_ENDED = "ended-"
 _LEFTOVERS = "leftovers"
 _VARIABLES = "variables"  # `boot/sitecustomize.py` writes this and the next.
 _MISSING = "missing"
@@ -65,6 +70,11 @@ class HostedSite:
         seed: The job's seed for the global generators of Python, NumPy and torch, if it has one.
         hash_seed: The job's PYTHONHASHSEED, if it has one.
         watched: The absolute path of the folder in which a check notes what the command reads and writes, or "".
+        data: What holds for the site's examples.
+        snapshot: The file from which `boot/anabranch_snapshot.py` learns the job's code and order of files, or "".
+        attempt: The folder in which a resumed loop keeps the earlier files that its script replaces, or "".
+        started: The time at which the launcher has started the command.
+        salt: The key of the hashes that must stand for a table's categories in the job's definition, or "".
     """
 
     version: str
@@ -84,6 +94,11 @@ class HostedSite:
     seed: int | None = None
     hash_seed: str | None = None
     watched: str = ""
+    data: DataRule = "same"
+    snapshot: str = ""
+    attempt: str = ""
+    started: float = 0.0
+    salt: str = ""
 
     @classmethod
     def read(cls) -> "HostedSite":
@@ -159,9 +174,9 @@ class HostedSite:
                 with suppress(OSError):
                     (delete_tree if is_output else Path.rmdir)(Path(path))
 
-    def read_note(self, name: str) -> Any:
-        """Return what this or an earlier start has noted as `name` for the process's present job, or None."""
-        return _read_note(self._get_note_path(name))
+    def read_note(self, name: str, number: int = 0) -> Any:
+        """Return what any start has noted as `name` for the present training or that with `number`, or None."""
+        return _read_note(self._get_note_path(name, number))
 
     def write_note(self, name: str, value: object) -> None:
         """Keep `value` for later starts of the command. Only the first process of the site writes it."""
@@ -174,7 +189,7 @@ class HostedSite:
         return Path(self.folder, COPIES, f"training-{process.job_number}")
 
     def read_outputs(self) -> dict[str, Any] | None:
-        """Return the job's `OutputRule` as "rule", and the "paths" that it has used. A stored job may have neither."""
+        """Return the job's "paths", and its "rule", which --new makes "set aside". A stored job may lack both."""
         outputs: dict[str, Any] | None = _read_note(Path(self.folder, _OUTPUTS))
         return outputs
 
@@ -231,12 +246,12 @@ class HostedSite:
         base = next((each.parent for each in folder.parents if each.name == STATE_FOLDER), folder)
         return base.resolve() / name
 
-    def _get_note_path(self, name: str) -> Path:
-        return Path(self.folder, f"{name}-{process.job_number}.json")
+    def _get_note_path(self, name: str, number: int = 0) -> Path:
+        return Path(self.folder, f"{name}-{number or process.job_number}.json")
 
 
 def _read_note(path: Path) -> Any:
-    with suppress(OSError, ValueError):
+    with suppress(OSError, ValueError, RecursionError):
         match json.loads(path.read_bytes()):
             case {"format": 1, "value": value}:
                 return value
@@ -278,7 +293,6 @@ class _Process:
     """The state of a hosted process.
 
     Attributes:
-        job_number: The number of the job that it trains now or next. It rises when a loop has finished.
         has_trained: Whether an earlier call of `spread` has returned. A check sees only the first.
         launcher_options: The launcher's `SiteOptions`, for as long as it is inside `spread`.
         open_sites: The number of its loops and runs that have joined the job, and not yet ended.
@@ -289,12 +303,12 @@ class _Process:
         began: The time at which it has loaded Anabranch.
         on_clip: Function that makes the clipping calls of a user's own loop, while that is a site.
         on_save: Function that gets what such a script saves in a file, from then on.
+        earlier_files: The launcher's `EarlierFiles`, if the script has been resumed.
         can_save: Function that tells whether the site could be saved if its training ended now.
         find_open_step: Function that returns the step that the site should finish after a signal, or None.
         end_check: Function that a check calls last, with the steps of the training. It may refuse the job.
     """
 
-    job_number: int = 1
     has_trained: bool = False
     launcher_options: Any = None
     open_sites: int = 0
@@ -305,9 +319,49 @@ class _Process:
     began: float = field(default_factory=time.time)
     on_clip: Callable[[ClipCall], Any] | None = None
     on_save: Callable[[object], None] | None = None
+    earlier_files: Any = None
     can_save: Callable[[], bool] = lambda: True
     find_open_step: Callable[[], int | None] = lambda: None
     end_check: Callable[[int], None] | None = None
+    _number: int = 1
+
+    @property
+    def job_number(self) -> int:
+        """The number of its present or next training, among those of all the command's processes."""
+        if is_hosted() and not self.open_sites:  # Within a training, another rank may already have ended it.
+            receipts = HostedSite.read().receipts
+            while Path(receipts, f"{_ENDED}{self._number}").exists():
+                self._number += 1
+        return self._number
+
+    @property
+    def is_first_training(self) -> bool:
+        """Whether it has yet to begin the one training that a check has seen."""
+        return not self.has_trained and self.job_number == 1
+
+    def check_training(self) -> None:
+        """Raise a `UsageError` if the next training would resume one that has failed with other arguments."""
+        path = Path(HostedSite.read().receipts, f"{_BEGUN}{self.job_number}")
+        arguments = json.dumps([Path(sys.argv[0]).name, *sys.argv[1:]])
+        if get_launcher_rank() or self.open_sites:
+            return
+        with suppress(OSError):
+            if path.exists() and path.read_text("ascii") != arguments:
+                raise UsageError(
+                    f"Training {self.job_number} of this command has not finished, and one with other arguments cannot "
+                    "take its place. Fix the cause, and run the command again. In a shell script, add `set -e`."
+                )
+            path.write_text(arguments, "ascii")
+
+    def open_site(self) -> None:
+        """Note that a training has joined the job."""
+        self._number = self.job_number
+        self.open_sites += 1
+
+    def end_training(self) -> None:
+        """Tell all processes of the command that the present training has finished."""
+        with suppress(OSError):
+            Path(HostedSite.read().receipts, f"{_ENDED}{self._number}").touch()
 
     @property
     def is_joining(self) -> bool:

@@ -157,7 +157,7 @@ class Command:
         log: IO[bytes] | None = None,
         folder: Path | None = None,
     ) -> None:
-        self.hosted = replace(hosted, receipts=tempfile.mkdtemp(prefix="anabranch-receipts-"))
+        self.hosted = replace(hosted, receipts=tempfile.mkdtemp(prefix="anabranch-receipts-"), started=time.time())
         self._began = time.monotonic()
         self._has_warned = False
         self._deadline: float | None = None

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import IO
 
 from anabranch.errors import CommunicationError, StorageError, UsageError
-from anabranch.launcher.folder import SiteFolder
+from anabranch.launcher.folder import FETCHED, SiteFolder
 from anabranch.launcher.lines import ByteProgress, say
 from anabranch.launcher.missing import report_lack
 from anabranch.sites import DialError, FileChanged, OfferedFile, Relay, fetch_files, hash_file
@@ -24,7 +24,8 @@ _MAX_FAILURES = 6  # in a row, without any progress
 _MAX_DAMAGED = 3
 _MAX_CHANGES = 3
 _REWRITE_SECONDS = 0.5
-_EXECUTABLE = 0o755
+_EXECUTABLE = 0o700
+_PRIVATE_FOLDER = 0o700
 
 
 def download(relay: Relay, site: SiteFolder, files: Sequence[OfferedFile], folders: Sequence[str] = ()) -> None:
@@ -40,7 +41,7 @@ class _Download:
         self._relay = relay
         self._folder = site.files
         self._partials = site.path / "partial"
-        self._record = site.path / "fetched"
+        self._record = site.path / FETCHED
         self._copies = dict[str, list[OfferedFile]]()  # the missing files, by their hash
         self._queue = list[OfferedFile]()
         self._file: IO[bytes] | None = None
@@ -50,6 +51,11 @@ class _Download:
 
     def run(self, files: Sequence[OfferedFile], folders: Sequence[str]) -> None:
         self._remove_others(files)
+        if files:
+            self._locate(files[0].name)
+            self._folder.mkdir(_PRIVATE_FOLDER, exist_ok=True)
+            with suppress(PermissionError):  # Some file systems have no modes.
+                self._folder.chmod(_PRIVATE_FOLDER)
         for name in folders:
             self._locate(name).mkdir(parents=True, exist_ok=True)
         for each in self._find_missing(files):
@@ -73,7 +79,7 @@ class _Download:
     def _remove_others(self, files: Sequence[OfferedFile]) -> None:
         """Delete the files that are no longer offered. A command could run one to which nobody has agreed."""
         names = [each.name for each in files]
-        with suppress(FileNotFoundError):
+        with suppress(FileNotFoundError, ValueError, RecursionError):
             for name in {*json.loads(self._record.read_bytes())} - {*names}:
                 delete_file(self._locate(name), missing_ok=True)
         write_json(self._record, names)
@@ -135,7 +141,7 @@ class _Download:
                 report_lack(self._relay, "!changed", names)
                 raise UsageError(
                     f"{format_name_list(names) or 'A file'} has changed at the host since its job began, and the host "
-                    "has been told. Once it has sent or withdrawn that file, run this command again."
+                    "has been told. Once it has restored that file or resumed the job, run this command again."
                 ) from None
             except DialError as error:
                 failures = 1 if self._received > received else failures + 1

@@ -16,7 +16,7 @@ from anabranch.launcher.libraries import compare_versions
 from anabranch.launcher.lines import say
 from anabranch.launcher.paths import list_outside
 from anabranch.launcher.sending import format_files
-from anabranch.sites import DialError, Offer, Relay, Token, fetch_offer, parse_relay_address
+from anabranch.sites import DialError, Offer, Relay, Token, fetch_offer, find_name_problem, parse_relay_address
 from anabranch.utils.files import write_bytes
 from anabranch.utils.formatting import escape_unprintable, format_bytes, format_name_list, shell_quote
 from anabranch.utils.platforms import IS_WINDOWS
@@ -47,7 +47,7 @@ def read_offer(token: Token) -> tuple[Relay, Offer]:
 
 def is_only_data(offer: Offer) -> bool:
     """Return whether `offer` needs no question, because it has only data for `anabranch train`."""
-    if offer.data_arguments is None or offer.variables:
+    if offer.data_arguments is None or offer.variables or any(find_name_problem(x.name) for x in offer.files):
         return False
     options = [word.partition("=") for word in offer.data_arguments]
     if not all(equals and flag.startswith("--") and flag[2:] in DATA_OPTIONS for flag, equals, _ in options):

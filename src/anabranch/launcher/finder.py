@@ -25,7 +25,7 @@ class Finder:
         root: The working folder.
         outputs: The paths to which the command probably writes. Only a file that was read is sent from those.
         seen: What the check has seen.
-        sent: The paths of --send. A credential travels only if it is one of those.
+        sent: The paths of --send. A credential or a hidden file travels only if it is one of those.
         offered: The hash of each file that the job already offers.
         held: The paths that the host has withdrawn, which yield to a `sent` one inside them.
     """
@@ -99,7 +99,8 @@ class Finder:
         target = path.resolve()
         if not (path.is_relative_to(self._root) and target.is_relative_to(self._root)):
             return "outside this folder"
-        if any(part[0] == "." for each in (path, target) for part in each.relative_to(self._root).parts):
+        is_known = name in self._offered and target == path  # A link may now lead elsewhere.
+        if not is_known and (self._is_hidden(path) or self._is_hidden(target)):
             return "hidden"
         if name not in self._offered and (self._is_withdrawn(path) or self._is_withdrawn(target)):
             return "withdrawn"
@@ -115,10 +116,15 @@ class Finder:
             return "links to folders" if path.is_symlink() and not is_named else ""
         if not path.is_file():
             return "not plain files"
-        if problem := find_name_problem(name):
+        if problem := find_name_problem(name, may_hide=True):
             return f"named with {problem}"
         kind = classify_file(path)
         return "" if kind == _CREDENTIAL and self._is_chosen(path, name) else kind
+
+    def _is_hidden(self, path: Path) -> bool:
+        """Return whether `path` has a hidden part, apart from those that the host has typed."""
+        start = next((each for each in (path, *path.parents) if each in self._sent), self._root)
+        return any(part[0] == "." for part in path.relative_to(start).parts)
 
     def _is_withdrawn(self, path: Path) -> bool:
         nearest = next((each for each in (path, *path.parents) if each in self._held or each in self._sent), None)

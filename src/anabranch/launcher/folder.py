@@ -3,13 +3,15 @@
 .anabranch/job-N/job.json           the command of `host`, its options and how far it has come
 .anabranch/job-N/keys/              the coordinator's keys
 .anabranch/job-N/offer.json         the command and the files that other sites get
-.anabranch/job-N/kept/              the first content of offered files that the job rewrites
+.anabranch/job-N/kept/              copies of the offered files that are small, or that the job rewrites
 .anabranch/job-N/coordinator.log
 .anabranch/job-N/invited/NAME.token the tokens that `host` prints
 .anabranch/job-N/NAME/              a site on this machine: its token, its log, and where its checkpoints are
 .anabranch/job-N/NAME/saved/        its checkpoints, if its program has no place for them
+.anabranch/job-N/NAME/attempt-K/    the files of its script that a resume has replaced
 .anabranch/NAME-HASH/               the same for a site of `join`
 .anabranch/NAME-HASH/run.json       the command of that site's unfinished job, and any offer
+.anabranch/NAME-HASH/out            the name of its run, if that is one of `anabranch train`
 .anabranch/NAME-HASH/lineage.json   the identity and the hosts of that job, once a site has taken it over
 """
 
@@ -26,16 +28,24 @@ from typing import Any, Literal, NamedTuple
 
 from anabranch import __version__
 from anabranch.errors import UsageError
-from anabranch.hosted.site import COPIES, SEEDS, STATE_FOLDER, HostedSite, Lineage, OutputRule
-from anabranch.migrations.launcher import JOB_FORMAT, upgrade_job_record
+from anabranch.hosted.site import COPIES, SEEDS, STATE_FOLDER, DataRule, HostedSite, Lineage
+from anabranch.migrations.launcher import (
+    JOB_FORMAT,
+    OFFER_FORMAT,
+    is_stored_site_run,
+    upgrade_job_record,
+    upgrade_shared_files,
+)
 from anabranch.sites import KeyFolder, Offer, SharedFiles, Token, read_token
-from anabranch.utils.files import storage_error, write_json
+from anabranch.utils.files import storage_error, write_bytes, write_json
 from anabranch.utils.launch_info import HOST
 from anabranch.utils.platforms import delete_file, delete_tree, rename, try_lock
 
 ROOT = Path(STATE_FOLDER)
+FETCHED = "fetched"
+"""The name of the file in a site's folder that lists what it has fetched."""
 
-_OFFER_FORMAT = 4  # Format 1 had no seeds, variables or fingerprint, 2 no withdrawn paths, and 3 no origin.
+_RUN = "out"
 _PRIVATE_FOLDER = 0o700
 _PRIVATE_FILE = 0o600
 
@@ -65,6 +75,10 @@ class JobRecord:
         saved: The step of each site's last checkpoint, as far as it has reported that.
         site_name: The name of the host's site, which stays a friend's after --take-over.
         site_folder: In that case, the folder that this site has had, as seen from the working folder.
+        files: The hashes of the small files that its command uses, by their names, if it offers none.
+        has_own_data: Whether a site may have other examples than the host.
+        is_edited: Whether the user has resumed it with other files, variables or arguments.
+        salt: The key of the hashes that stand for a table's categories, if it has begun with --send-nothing.
     """
 
     command: list[str] = field(default_factory=list)
@@ -87,6 +101,10 @@ class JobRecord:
     saved: dict[str, int] = field(default_factory=dict)
     site_name: str = HOST
     site_folder: str | None = None
+    files: dict[str, str] = field(default_factory=dict)
+    has_own_data: bool = False
+    is_edited: bool = False
+    salt: str = ""
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -164,7 +182,7 @@ class SiteFolder:
 
     def read_seeds(self) -> dict[str, Any] | None:
         """Return the `seed` and the `hash_seed` that the site has stored for its job, if it has received them."""
-        with suppress(OSError, ValueError):
+        with suppress(OSError, ValueError, RecursionError):
             match json.loads((self.path / SEEDS).read_bytes()):
                 case {"format": 1, "seed": int() | None as seed, "hash_seed": str() | None as hash_seed}:
                     return {"seed": seed, "hash_seed": hash_seed}
@@ -180,7 +198,7 @@ class SiteFolder:
 
     def read_run(self) -> SiteRun | None:
         """Return what another site has last run, unless its job has finished."""
-        with suppress(OSError, ValueError, UsageError):
+        with suppress(OSError, ValueError, RecursionError, UsageError):
             match json.loads((self.path / "run.json").read_bytes()):
                 case {"format": 1, "command": list(command), "folder": str(folder), "offer": str() | None as offer}:
                     return SiteRun(command, folder, Offer.parse(offer) if offer else None)
@@ -201,15 +219,46 @@ class SiteFolder:
         has_run = any(path.exists() for path in self.describe("").list_checkpoints())
         return bool(self.read_run() and (has_run if step is None else step))
 
-    def forget_job(self, rule: OutputRule = "continue") -> None:
-        """Let the site's next job resume nothing, and follow `rule` for another's `out`. All checkpoints stay."""
+    def read_data_rule(self) -> DataRule:
+        """Return what the launcher has last found for the examples of a site that has joined."""
+        rule: DataRule = self.describe("").read_note("data", 1) or "same"
+        return rule
+
+    def write_data_rule(self, rule: DataRule) -> None:
+        """Replace what `read_data_rule` returns."""
+        self.describe("").write_note("data", rule)
+
+    def choose_run(self, name: str, *, is_new: bool) -> Path:
+        """Return the site's directory for `anabranch train`. It is `runs/name`, unless that is another job's."""
+        record = self.path / _RUN
+        if record.is_file() and not is_new:
+            return Path(record.read_text("utf-8"))
+        taken = {path.read_text("utf-8") for path in ROOT.glob(f"*/{_RUN}")}
+        paths = (Path("runs", name + (f".{number}" if number else "")) for number in count())
+        paths = (path for path in paths if path.as_posix() not in taken)
+        path = next(x for x in paths if not x.exists() or (not is_new and is_stored_site_run(x)))
+        _make_private_folder(self.path)
+        write_bytes(record, path.as_posix().encode())
+        return path
+
+    def has_loop_copy(self) -> bool:
+        """Return whether the site has trained a loop without `out`, whose variables no checkpoint has."""
+        return any((self.path / COPIES).glob("training-*/*/.rank-0.lock"))
+
+    def choose_attempt(self) -> str:
+        """Return a new folder for the files that the site's script replaces, or "" if it resumes no such loop."""
+        paths = (self.path / f"attempt-{number}" for number in count(1))
+        return str(next(path for path in paths if not path.exists()).resolve()) if self.has_loop_copy() else ""
+
+    def forget_job(self, *, is_new: bool = False) -> None:
+        """Let the site's next job resume nothing, not even a backup if it `is_new` by --new. All checkpoints stay."""
         _make_private_folder(self.path)
         for path in self.path.glob("*.json"):
             delete_file(path, missing_ok=True)
         if (self.path / COPIES).exists():
             names = (self.path / f"{COPIES}-earlier-{number}" for number in count(1))
             rename(self.path / COPIES, next(path for path in names if not path.exists()))
-        self.describe("").write_outputs({"rule": rule, "paths": []})
+        self.describe("").write_outputs({"rule": "set aside" if is_new else "continue", "paths": []})
 
     def delete_copies(self) -> None:
         """Delete the checkpoints that the user has not asked for, because their job has finished."""
@@ -260,15 +309,15 @@ class JobFolder:
 
     def read_shared(self) -> SharedFiles | None:
         """Return what its coordinator offers to other sites, if anything."""
-        with suppress(OSError, ValueError, LookupError, TypeError, UsageError):
+        with suppress(OSError, ValueError, LookupError, TypeError, RecursionError, UsageError):
             return _parse_shared((self.path / "offer.json").read_bytes(), Path.cwd().resolve(), self.kept)
         return None
 
     def write_shared(self, shared: SharedFiles) -> None:
         """Replace what its coordinator offers."""
         _make_private_folder(self.path)
-        content = {"format": _OFFER_FORMAT, "offer": shared.offer.text, "stamps": shared.stamps}
-        write_json(self.path / "offer.json", content | {"withdrawn": shared.withdrawn})
+        content = {name: getattr(shared, name) for name in ("stamps", "withdrawn", "rewritten", "retired")}
+        write_json(self.path / "offer.json", {"format": OFFER_FORMAT, "offer": shared.offer.text, **content})
 
     def get_site(self, name: str = HOST) -> SiteFolder:
         """Return the folder of its site `name` on this machine."""
@@ -290,7 +339,7 @@ class JobFolder:
             if content["format"] > JOB_FORMAT:
                 raise UsageError(f"{path} is from a newer release. Upgrade Anabranch, or start another job with --new.")
             return JobRecord(**upgrade_job_record(content, Path.cwd().name))
-        except (OSError, ValueError, TypeError, KeyError):
+        except (OSError, ValueError, TypeError, KeyError, RecursionError):
             raise UsageError(f"{path} is damaged. Restore it, or start another job with --new.") from None
 
     def write(self, record: JobRecord) -> None:
@@ -302,9 +351,21 @@ class JobFolder:
 @lru_cache(maxsize=1)  # Each site keeps asking whether the offer has changed.
 def _parse_shared(text: bytes, folder: Path, kept: Path) -> SharedFiles | None:
     content = json.loads(text)
-    if content["format"] not in range(1, _OFFER_FORMAT + 1):
+    if content["format"] not in range(1, OFFER_FORMAT + 1):
         return None
-    return SharedFiles(Offer.parse(content["offer"]), folder, content["stamps"], content.get("withdrawn", ()), kept)
+    content = upgrade_shared_files(content, kept)
+    rest = (content["withdrawn"], kept, content["rewritten"], content["retired"])
+    return SharedFiles(Offer.parse(content["offer"]), folder, content["stamps"], *rest)
+
+
+def check_nesting(folder: Path) -> None:
+    """Raise a `UsageError` if a file in the `folder` of a job or a site is too deeply nested to be read."""
+    for path in [*folder.glob("*.json"), folder / SEEDS, folder / FETCHED]:
+        try:
+            with suppress(OSError, ValueError):
+                json.loads(path.read_bytes())
+        except RecursionError:
+            raise UsageError(f"{path} is damaged: it is nested too deeply. Restore it, or pass --new.") from None
 
 
 def save_token(token: Token, path: Path) -> None:

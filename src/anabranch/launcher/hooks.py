@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 
 from anabranch.errors import AnabranchError
 from anabranch.hosted.site import NOT_JOINED, ClipCall, HostedSite, process
+from anabranch.launcher.attempts import EarlierFiles
 from anabranch.launcher.lines import append_to_log, say
 from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.notices import Notice
@@ -38,6 +39,9 @@ def patch_module(module: ModuleType) -> None:
     if module.__name__ == "torch":
         interrupt_on_console_close()
         patch_torch()
+        if hosted.attempt:
+            process.earlier_files = EarlierFiles(hosted)
+            process.earlier_files.watch()
         if hosted.check:
             _note_new_folders()
         if not hosted.allows_other_steps:
@@ -205,8 +209,10 @@ def _watch_clipping(clip: Callable[..., Any], limit_name: str) -> Callable[..., 
 def _watch_saving(save: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(save)
     def save_and_note(*args: Any, **keywords: Any) -> Any:
+        content, target = [*args, *keywords.values(), None, None][:2]
+        if process.earlier_files:
+            process.earlier_files.keep(target, is_model=True)
         result = save(*args, **keywords)
-        content, target = [*args, *keywords.values()][:2]
         if process.on_save and not hasattr(target, "getbuffer"):  # Torch pickles each tensor in memory.
             process.on_save(content)
         return result

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import StorageError, UsageError
-from anabranch.hosted.check_report import CheckReport
-from anabranch.hosted.site import OutputRule
+from anabranch.hosted.check_report import Accesses, CheckReport
+from anabranch.hosted.site import DataRule
 from anabranch.launcher.check import CheckFailed, run_check
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command, check_strategy
 from anabranch.launcher.coordinator import (
@@ -27,27 +27,44 @@ from anabranch.launcher.coordinator import (
     find_local_address,
     is_loopback,
 )
-from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder, save_token
-from anabranch.launcher.jobs import change_to_auto, choose_job, find_meant_job, repeats_command
+from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder, check_nesting, save_token
+from anabranch.launcher.jobs import change_to_auto, choose_job, find_meant_job
 from anabranch.launcher.join import SiteOptions, check_coordinator, read_addressed_token
 from anabranch.launcher.lines import say, show_last_lines
 from anabranch.launcher.matching import describe_mismatch
 from anabranch.launcher.missing import describe_lack
-from anabranch.launcher.offering import change_offer, check_length, check_variables, offer_job
-from anabranch.launcher.resuming import add_progress, await_other_sites, describe_resumption
+from anabranch.launcher.offering import change_offer, check_length, check_secrets, check_variables, offer_job
+from anabranch.launcher.resuming import add_progress, ask_to_resume, await_other_sites, describe_resumption
 from anabranch.launcher.sending import check_sent
+from anabranch.launcher.snapshot import hash_unsent, list_changes, write_snapshot
 from anabranch.launcher.succession import check_no_stranded_site, take_over
 from anabranch.launcher.verdict import describe_result, find_result, find_step_kind
-from anabranch.sites import Reports, Token, check_address, choose_address, is_hash_seed, normalize_relay_address
+from anabranch.sites import (
+    Reports,
+    SharedFiles,
+    Token,
+    check_address,
+    choose_address,
+    is_hash_seed,
+    normalize_relay_address,
+)
 from anabranch.utils.command_options import plain_option
 from anabranch.utils.cores import count_usable_cores
-from anabranch.utils.formatting import format_count, format_name_list
+from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
 from anabranch.utils.launch_info import HOST, NEW_JOB, OWN_COORDINATOR
 from anabranch.utils.output import print_line
-from anabranch.utils.platforms import is_wsl
+from anabranch.utils.platforms import delete_tree, is_wsl
 
 _MAX_SITES = 256
-_DISTINCT_FLAGS = ("--try-sites", "--invite", "--send", "--send-nothing", "--no-check", "--allow-other-steps")
+_DISTINCT_FLAGS = (
+    "--try-sites",
+    "--invite",
+    "--send",
+    "--send-nothing",
+    "--own-data",
+    "--no-check",
+    "--allow-other-steps",
+)
 _RECORD_SECONDS = 1.0
 _VISIT_SECONDS = 6.0  # after which a launcher that has not called again is gone
 _SHARED_FILES = (
@@ -79,6 +96,8 @@ class HostOptions(SiteOptions):
     """A file or folder not to send. It may be repeated, and also works without COMMAND."""
     send_nothing: bool = False
     """Send the other sites only the command, as for private data. The job remembers it."""
+    own_data: bool = False
+    """Admit sites whose examples are not this one's, although the job splits its batches. The job remembers it."""
     env: tuple[str, ...] | None = plain_option("NAME")
     """An environment variable whose value the other sites get too. It may be repeated. The job remembers it."""
     token_file: str | None = plain_option("FILE")
@@ -91,7 +110,8 @@ class HostOptions(SiteOptions):
     check: bool | None = None
     """First run a new job's command for a few steps, and stop if the result would differ. Default: on."""
     resume: bool = False
-    """Resume the unfinished job of this folder, although its command or its files have changed."""
+    """Resume the unfinished job of this folder, although its command or its files have changed, or its
+    loop has no `out`."""
     job: int | None = plain_option("N")
     """The number of the job to resume, if this folder has several. Default: the one with this command."""
     take_over: str | None = plain_option("SITE")
@@ -113,7 +133,8 @@ def host_job(options: HostOptions, command: Sequence[str]) -> int:
         return 0
     if options.strategy not in (None, "auto", "allreduce"):  # The check takes seconds.
         check_strategy(str(options.strategy))
-    folder, record = _find_job(options, list(command))
+    folder, stored = _find_job(options, list(command))
+    record = replace(stored, command=list(command) or stored.command)
     with ExitStack() as undo:
         lock = undo.enter_context(ExitStack())
         lock.enter_context(folder.get_site().locked())
@@ -124,27 +145,52 @@ def host_job(options: HostOptions, command: Sequence[str]) -> int:
         is_offered = not (record.token_file or options.try_sites)
         if is_offered and not record.sends_nothing:
             check_length(record.command)
-        is_due = record.state == "new" and record.split_batches and options.check is not False
-        code, report = _check_new_job(options, record) if is_due else (0, None)
+        if is_offered and not (options.take_over and not command):
+            check_secrets(record.command)
+        is_edited = record.state == "begun" and (
+            _admit_resume(options, folder, record) or record.command != stored.command
+        )
+        is_due = (record.state == "new" or is_edited) and record.split_batches and options.check is not False
+        code, report = _check_job(options, record) if is_due else (0, None)
         if code:
             return code
         if report:
             record = replace(record, measurements=report.measurements)
         if is_offered:
-            try:
-                offer_job(
-                    folder,
-                    record,
-                    report,
-                    options.send or (),
-                    options.withdraw or (),
-                    may_change=options.resume,
-                    may_check=options.check is not False,
-                    allows_other_steps=options.allow_other_steps,
-                )
-            except CheckFailed as failure:
-                return failure.code
+            offer_job(folder, record, report, options.send or (), options.withdraw or (), is_edited=is_edited)
+        record = _add_unsent_files(record, folder.read_shared() if is_offered else None, report, is_edited=is_edited)
         return _Host(options, folder, record, undo).run(lock, token)
+
+
+def _admit_resume(options: HostOptions, folder: JobFolder, record: JobRecord) -> bool:
+    """Return whether the unfinished job's files or variables have changed. Raise unless it may be resumed so."""
+    site = folder.get_own_site(record)
+    check_nesting(folder.path)
+    check_nesting(site.path)
+    changes = list_changes(record, folder.read_shared(), options.withdraw or ())
+    names = escape_unprintable(format_name_list(changes)) if changes else ""
+    if changes and not options.resume:
+        raise UsageError(
+            f"This folder has an unfinished job, but this has changed since it began: {names}. Pass --resume to "
+            "continue that job with the changes, to which the other sites must then agree, or --new to start another."
+        )
+    if changes:
+        say(f"The job continues with the changes in {names}.")
+    if not (options.resume or options.take_over):
+        ask_to_resume(record, site)
+    return bool(changes)
+
+
+def _add_unsent_files(
+    record: JobRecord, shared: SharedFiles | None, report: CheckReport | None, *, is_edited: bool
+) -> JobRecord:
+    """Return `record` with the present hashes of the files that its command uses, and that are not `shared`."""
+    seen = (report and report.accesses) or Accesses(imported=list(record.files))
+    others = [*(each.name for each in shared.offer.files), *shared.withdrawn] if shared else []
+    files = hash_unsent(record.command, seen, [*others, *(report.outputs if report else ())])
+    if record.state == "begun" and record.files and not is_edited:  # What it has made since is no input.
+        files = {name: digest for name, digest in files.items() if name in record.files}
+    return replace(record, files=files, is_edited=record.is_edited or is_edited)
 
 
 def _find_job(options: HostOptions, command: list[str]) -> tuple[JobFolder, JobRecord]:
@@ -156,33 +202,33 @@ def _find_job(options: HostOptions, command: list[str]) -> tuple[JobFolder, JobR
     check_command(command, "anabranch host")
     _report_misplaced_options(command)
     if options.take_over:
-        return folder, replace(record, command=command)
+        return folder, record
     return choose_job(command, options.job, is_new=options.new, may_change=options.resume)
 
 
-def _check_new_job(options: HostOptions, record: JobRecord) -> tuple[int, CheckReport | None]:
+def _check_job(options: HostOptions, record: JobRecord) -> tuple[int, CheckReport | None]:
     """Check the job of `record`. Return 0 if it may begin or else the launcher's exit code, and any report."""
-    if record.listen and not record.token_file:  # The check can take minutes, and a taken port shows at once.
+    outcome = "The job has not begun." if record.state == "new" else "The job has not been resumed."
+    if record.state == "new" and record.listen and not record.token_file:  # The check can take minutes.
         check_port(record.listen)
     say("Checking that several machines would give this job's result. --no-check skips that.")
-    is_watched = not (record.token_file or options.try_sites or record.sends_nothing)
-    settings = record.settings | {"watched": str(Path.cwd().resolve()) if is_watched else ""}
+    settings = record.settings | {"watched": str(Path.cwd().resolve())}
     try:
         report = run_check(
             record.command, times_steps=False, allows_other_steps=options.allow_other_steps, settings=settings
         )
     except CheckFailed as failure:
         if failure.may_be_own:
-            say("The job has not begun. If the command fails only in the check, pass --no-check.")
+            say(f"{outcome} If the command fails only in the check, pass --no-check.")
         elif not failure.is_stopped:
-            say("The job has not begun.")
+            say(outcome)
         return failure.code, None
     say(" ".join(describe_result(report, find_step_kind(report.job))))
     result = find_result(report, find_step_kind(report.job))
     if result == "different":
-        say("The job has not begun. To train all the same, pass --no-check.")
+        say(f"{outcome} To train all the same, pass --no-check.")
     elif result == "refused":
-        say("The job has not begun.")
+        say(outcome)
     return int(result in ("different", "refused")), report
 
 
@@ -256,6 +302,9 @@ def _add_options(record: JobRecord, options: HostOptions) -> JobRecord:
         record = replace(record, token_file=None)
     if options.send or options.send_nothing:
         record = replace(record, sends_nothing=options.send_nothing)
+    if record.state == "new":
+        record = replace(record, salt=secrets.token_hex(8) if record.sends_nothing else "")
+    record = replace(record, has_own_data=record.has_own_data or options.own_data)
     record = replace(record, variables=sorted({*record.variables, *(options.env or ())}))
     splits = record.split_batches if options.split_batches is None else options.split_batches
     return replace(record, strategy=options.strategy or record.strategy, split_batches=splits)
@@ -307,15 +356,19 @@ class _Host:
             saved = self._own.read_saved_step()
             start = f" from step {saved:,}" if saved else ""
             remark = " This site has saved nothing, so that needs the state of another." if saved == 0 else ""
-            say(f"The job has not finished here. The same command resumes it{start}, with the same tokens.{remark}")
+            advice = f"The same command{self._resume_flag} resumes it{start}, with the same tokens."
+            say(f"The job has not finished here. {advice}{remark}")
         return code
 
+    @property
+    def _resume_flag(self) -> str:
+        return " with --resume" if self._own.has_loop_copy() and not self._options.take_over else ""
+
     def _begin_sites(self) -> None:
-        """Let none of the job's sites on this machine resume what another command has saved."""
-        rule: OutputRule = "continue" if repeats_command(self._folder, self._record.command) else "extend"
+        """Let none of the job's sites on this machine resume what another job has saved."""
         names = [HOST, *self._name_other_sites((self._options.try_sites or 1) - 1)]
         for site in {*self._folder.list_sites(), *map(self._folder.get_site, names)}:
-            site.forget_job("set aside" if self._options.new else rule)
+            site.forget_job(is_new=self._options.new)
 
     def _run_sites(self) -> int:
         """Run the command at the sites of this machine, and return the launcher's exit code."""
@@ -339,6 +392,7 @@ class _Host:
                 self._coordinator.reports.is_finished = True
             for site in (self._own, *self._folder.list_sites()):
                 site.delete_copies()
+            delete_tree(self._folder.kept, ignore_errors=True)
             if self._record.site_folder:
                 self._own.forget_job()
                 say(f"The job has finished. Its results are in {Path.cwd()}.")
@@ -418,7 +472,9 @@ class _Host:
     def _start_site(self, name: str) -> Command:
         options = self._options
         is_first = name == HOST
-        hosted = (self._own if is_first else self._folder.get_site(name)).describe(
+        site = self._own if is_first else self._folder.get_site(name)
+        shared = None if options.try_sites or self._record.token_file else self._folder.read_shared()
+        hosted = site.describe(
             str(self._record.run_name),
             is_first=is_first,
             strategy=self._record.strategy if is_first else None,
@@ -429,6 +485,10 @@ class _Host:
             measurements=self._record.measurements if is_first else None,
             seed=self._record.seed,
             hash_seed=self._record.hash_seed,
+            data=self._choose_data_rule(site),
+            snapshot=write_snapshot(site, Path(), shared and shared.offer, shared),
+            attempt=site.choose_attempt(),
+            salt=self._record.salt,
         )
         hosted = replace(hosted, token_file=str(self._folder.get_site(name).token_file.resolve()))
         environment = dict[str, str]()
@@ -441,6 +501,11 @@ class _Host:
         command = self._undo.enter_context(closing(Command(self._record.command, hosted, environment, log)))
         self._signals.add(command)
         return command
+
+    def _choose_data_rule(self, site: SiteFolder) -> DataRule:
+        if self._record.is_edited or site.read_data_rule() == "matched":  # The host's files then define the data.
+            return "matched"
+        return "own" if self._record.has_own_data else "same"
 
     def _follow_unless_stopped(self) -> dict[str, Any] | None:
         status, _ = self._follow()
@@ -539,7 +604,7 @@ class _Host:
                 has_announced = True
                 say(
                     f"This site has ended, but the coordinator stays for {format_name_list(others)}. Ctrl-C ends it. "
-                    "The same command in another terminal brings this site back."
+                    f"The same command{self._resume_flag} in another terminal brings this site back."
                 )
             for line in lines if has_announced else ():
                 print_line(line)

@@ -4,7 +4,6 @@ import difflib
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
 
 from anabranch.errors import UsageError
 from anabranch.launcher.command import format_command
@@ -12,7 +11,7 @@ from anabranch.launcher.folder import JobFolder, JobRecord
 from anabranch.launcher.lines import say
 from anabranch.utils.formatting import escape_unprintable
 
-_KEPT_BY_NEW_JOB = ("address", "listen", "invited_address", "sends_nothing", "seed")
+_KEPT_BY_NEW_JOB = ("address", "listen", "invited_address", "sends_nothing", "has_own_data", "seed")
 _SHOWN_CHARACTERS = 56
 
 
@@ -33,7 +32,7 @@ def find_meant_job(number: int | None) -> JobFolder | None:
 def choose_job(
     command: list[str], number: int | None, *, is_new: bool, may_change: bool
 ) -> tuple[JobFolder, JobRecord]:
-    """Return the unfinished job that `host` continues with `command`, or else a new one.
+    """Return the unfinished job that `host` continues with `command` and its stored record, or else a new one.
 
     `number`, `is_new` and `may_change` stand for --job, --new and --resume.
     """
@@ -65,7 +64,7 @@ def choose_job(
             f"This folder has an unfinished job with another command: {_describe_changes(record.command, command)}. "
             "Pass --resume to continue that job with this command, or --new to start another."
         )
-    return job, replace(record, command=command)
+    return job, record
 
 
 def change_to_auto(job: JobFolder) -> None:
@@ -86,13 +85,6 @@ def change_to_auto(job: JobFolder) -> None:
     site.write_consent("auto")
     when = "after one of its next steps" if job.get_own_site(record).is_running() else "when it is resumed"
     say(f"Job {job.number} changes to the strategy auto {when}. Its result may then be only close to one machine's.")
-
-
-def repeats_command(folder: JobFolder, command: Sequence[str]) -> bool:
-    """Return whether the job before that in `folder` had the same `command`, or there was none."""
-    with suppress(UsageError):
-        return JobFolder(folder.number - 1).read().command == list(command)
-    return True
 
 
 def _get_job(number: int) -> JobFolder:

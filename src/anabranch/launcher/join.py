@@ -5,7 +5,7 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from anabranch.errors import ANY_TOKEN_PREFIX, AnabranchError, CommunicationError, UsageError
@@ -13,11 +13,12 @@ from anabranch.hosted.site import Lineage
 from anabranch.launcher.check import CheckFailed
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command
 from anabranch.launcher.fetching import confirm, fetch_command, fetch_data, is_only_data, read_offer
-from anabranch.launcher.folder import SiteFolder, SiteRun, save_token
+from anabranch.launcher.folder import SiteFolder, SiteRun, check_nesting, save_token
 from anabranch.launcher.following import HostWatch, await_host, find_offer
 from anabranch.launcher.lines import say
-from anabranch.launcher.matching import match_program
+from anabranch.launcher.matching import match_program, report_other_data
 from anabranch.launcher.missing import report_lack
+from anabranch.launcher.snapshot import write_snapshot
 from anabranch.launcher.succession import advise_take_over, find_earlier_site
 from anabranch.sites import (
     DialError,
@@ -102,7 +103,8 @@ def _choose_site(own: SiteFolder, token: Token, offer: Offer | None, options: Jo
 
 def _begin_site(site: SiteFolder, token: Token, offer: Offer | None, options: JoinOptions) -> None:
     if options.new or not site.token_file.exists():
-        site.forget_job("set aside" if options.new else "continue")
+        site.forget_job(is_new=options.new)
+    check_nesting(site.path)
     hosted = site.describe("")
     if offer and (offer.origin or hosted.read_lineage()):
         hosted.write_lineage(Lineage(offer.origin, offer.hosts, site.read_lineage().first_name or token.name))
@@ -152,13 +154,6 @@ def _run_offer(relay: Relay, site: SiteFolder, offer: Offer, options: JoinOption
                 return _report_missed_job(site)
             raise
         site.write_seeds(offer.seed, offer.hash_seed)
-        try:
-            match_program(relay, site, offer, command, folder, allows_other_steps=options.allow_other_steps)
-        except CheckFailed as failure:
-            if not failure.is_stopped:
-                report_lack(relay, "!failed", failure.missing)
-                _advise_files(site, folder)
-            return failure.code
         code = _run_site(site, relay.token, options, command, folder, watch)
         return None if watch.has_stopped_site else code
 
@@ -184,11 +179,15 @@ def _run_site(
     """
     signals = Signals()
     offer = watch.offer if watch else None
+    if watch and (failure := _match_site(site, watch, options, command, fetched)):
+        return failure
     with signals.forwarding():
         save_token(token, site.token_file)
         if watch:
             site.write_run(SiteRun(list(command), str(fetched or "."), offer))
         hosted = site.describe(site.path.name, allows_other_steps=options.allow_other_steps, **site.read_seeds() or {})
+        snapshot = write_snapshot(site, fetched or Path(), offer)
+        hosted = replace(hosted, data=site.read_data_rule(), snapshot=snapshot, attempt=site.choose_attempt())
         with closing(Command(command, hosted, offer.variables if offer else {}, folder=fetched)) as running:
             signals.add(running)
             while (code := running.poll()) is None and not running.hosted.has_receipt("lacks seeds"):
@@ -203,6 +202,7 @@ def _run_site(
             lacks_seeds = running.hosted.has_receipt("lacks seeds")
             code = running.find_exit_code(1 if code is None else code)
             has_joined = running.has_joined
+            has_other_data = running.hosted.has_receipt("other data")
             missing = running.hosted.list_missing()
             is_finished = code == 0 and not signals.received and running.has_finished_training()
     if lacks_seeds and not signals.received:
@@ -213,6 +213,10 @@ def _run_site(
         site.forget_job()
         if fetched == site.files:
             say(f"The job has finished. Its results are in {fetched}.")
+        return code
+    if has_other_data:
+        if watch:
+            report_other_data(watch.relay)
         return code
     if has_joined:
         say("The job has not finished here. The same command brings this site back.")
@@ -225,6 +229,24 @@ def _run_site(
             report_lack(watch.relay, "!failed", missing)
         _advise_files(site, fetched)
     return code
+
+
+def _match_site(
+    site: SiteFolder, watch: HostWatch, options: JoinOptions, command: Sequence[str], fetched: Path | None
+) -> int:
+    """Compare `command` with the host's if that answers. Return 0 if it may run, or else the launcher's exit code."""
+    offer = watch.offer or find_offer(watch.relay.token)
+    if offer is None:
+        return 0
+    try:
+        rule = match_program(watch.relay, site, offer, command, fetched, allows_other_steps=options.allow_other_steps)
+    except CheckFailed as failure:
+        if fetched and not failure.is_stopped:
+            report_lack(watch.relay, "!failed", failure.missing)
+            _advise_files(site, fetched)
+        return failure.code
+    site.write_data_rule(rule)
+    return 0
 
 
 def _advise_files(site: SiteFolder, fetched: Path) -> None:

@@ -5,13 +5,17 @@ import hashlib
 import os
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from anabranch.errors import UsageError
 from anabranch.hosted.fingerprint import BATCHES, EXAMPLES, GRADIENT, LOSS, Fingerprint, compare_fingerprints
+from anabranch.hosted.site import DataRule
 from anabranch.launcher.check import CheckFailed, run_check
 from anabranch.launcher.folder import SiteFolder
 from anabranch.launcher.lines import say
+from anabranch.launcher.sending import find_train_arguments
+from anabranch.launcher.snapshot import write_snapshot
 from anabranch.sites import DialError, Offer, Relay, is_variable_name, report_mismatch
 from anabranch.utils.files import write_bytes
 from anabranch.utils.formatting import format_name_list
@@ -25,21 +29,34 @@ _CAUSES = (
 
 
 def match_program(
-    relay: Relay, site: SiteFolder, offer: Offer, command: Sequence[str], folder: Path, *, allows_other_steps: bool
-) -> None:
-    """Run `command` briefly in `folder`, unless that has been done for this `offer`, and compare it with the host's.
+    relay: Relay,
+    site: SiteFolder,
+    offer: Offer,
+    command: Sequence[str],
+    fetched: Path | None,
+    *,
+    allows_other_steps: bool,
+) -> DataRule:
+    """Run `command` briefly, compare it with that of `offer`, and return what then holds for the site's examples.
+
+    If it has been `fetched` to a folder, that is done once for each offer. The user's own may change at any time.
 
     Raises:
         UsageError: It differs. The host at `relay` has then received a report.
         CheckFailed: It has failed before its first step, or was stopped.
     """
+    unmatched: DataRule = "own" if offer.has_own_data else "same"
     host = Fingerprint.parse(offer.fingerprint)
+    if host is None or not (fetched or (unmatched == "same" and find_train_arguments(offer.command) is None)):
+        return unmatched
     record = site.path / "matched"
     key = hashlib.sha256(f"{offer.digest} {offer.fingerprint}".encode(errors="replace")).hexdigest().encode()
-    if host is None or (record.is_file() and record.read_bytes() == key):
-        return
+    if fetched and record.is_file() and record.read_bytes() == key:
+        return "matched"
+    offer = offer if fetched else replace(offer, variables={}, files=())
+    settings = {"snapshot": write_snapshot(site, fetched or Path(), offer)}
     say("Checking that the command computes here what it does at the host.")
-    local = _take_fingerprint(offer, command, folder, allows_other_steps=allows_other_steps)
+    local = _take_fingerprint(offer, command, fetched, settings, allows_other_steps=allows_other_steps)
     missing = [name for name in filter(is_variable_name, host.variables) if name not in {*os.environ, *offer.variables}]
     differences, omissions = compare_fingerprints(host, local) if local else ({}, ["It could not be compared."])
     if differences or missing:
@@ -49,15 +66,17 @@ def match_program(
         findings = ", and ".join(differences.values())
         raise UsageError(
             f"This site has not joined, because its program differs from the host's: {findings}. "
-            f"{_describe_causes(missing)} To join with a program or data of your own, add your command after the token "
-            "and two dashes."
+            f"{_describe_causes(missing)} To join with a program or data of your own, ask the host to pass --own-data"
+            f"{', and add your command after the token and two dashes' if fetched else ''}."
         )
     say(" ".join(filter(None, ["No difference was found." if local else "", *omissions, _describe_variables(missing)])))
-    write_bytes(record, key)
+    if local and fetched:
+        write_bytes(record, key)
+    return "matched" if local else unmatched
 
 
 def _take_fingerprint(
-    offer: Offer, command: Sequence[str], folder: Path, *, allows_other_steps: bool
+    offer: Offer, command: Sequence[str], folder: Path | None, settings: dict[str, str], *, allows_other_steps: bool
 ) -> Fingerprint | None:
     try:
         report = run_check(
@@ -66,13 +85,19 @@ def _take_fingerprint(
             allows_other_steps=allows_other_steps,
             environment=offer.variables,
             folder=folder,
-            settings={"check": "fingerprint", "seed": offer.seed, "hash_seed": offer.hash_seed},
+            settings={"check": "fingerprint", "seed": offer.seed, "hash_seed": offer.hash_seed, **settings},
         )
     except CheckFailed as failure:
         if failure.is_stopped or not failure.has_trained:
             raise
         return None  # This machine may have room only for a part of a batch.
     return Fingerprint.parse(report.fingerprint)
+
+
+def report_other_data(relay: Relay) -> None:
+    """Tell the host at `relay` that this site's command has been refused for its examples."""
+    with suppress(DialError):
+        asyncio.run(report_mismatch(relay, [EXAMPLES]))
 
 
 def describe_mismatch(name: str, words: Sequence[str]) -> str:
@@ -83,7 +108,7 @@ def describe_mismatch(name: str, words: Sequence[str]) -> str:
         return f"The site {name} joins. {_describe_variables(missing)}".strip()
     return (
         f"The site {name} has not joined, because its program differs in the {' and the '.join(kinds)}. "
-        f"{_describe_causes(missing)}"
+        f"{_describe_causes(missing)} To admit sites with data of their own, start again with --own-data."
     )
 
 

@@ -29,8 +29,8 @@ def describe_lack(site: str, words: Sequence[str]) -> str | None:
     if words[0] == "!changed" and present:
         path = shell_quote(Path(present[0]))
         return (
-            f"The site {site} cannot fetch {path}, which has changed since the job began. In another terminal here, "
-            f"`anabranch host --send {path}` offers its present content, and --withdraw leaves it out."
+            f"The site {site} cannot fetch {path}, which has changed since the job began, and is too large for a copy. "
+            "Restore it, or stop the job and run its command with --resume."
         )
     if present:
         path = shell_quote(Path(present[0]))

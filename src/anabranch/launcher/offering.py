@@ -1,22 +1,20 @@
 """The offer of `host` to other sites. A job has one version of it, which changes only if the host says so."""
 
 import os
-import shutil
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from anabranch.errors import UsageError
 from anabranch.hosted.check_report import CheckReport
-from anabranch.launcher.check import run_check
 from anabranch.launcher.credentials import list_secret_arguments
 from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder
 from anabranch.launcher.lines import say
 from anabranch.launcher.paths import shorten, shorten_command
-from anabranch.launcher.sending import choose_files, format_files
-from anabranch.sites import MAX_COMMAND_CHARACTERS, Offer, OfferedFile, is_variable_name
-from anabranch.utils.files import storage_error
+from anabranch.launcher.sending import choose_files, find_train_arguments, format_files
+from anabranch.launcher.snapshot import keep_copies
+from anabranch.sites import MAX_COMMAND_CHARACTERS, Offer, SharedFiles, is_variable_name
 from anabranch.utils.formatting import escape_unprintable, format_name_list, shell_quote
 
 _MAX_CHARACTERS = 8000
@@ -37,6 +35,16 @@ def check_variables(names: Sequence[str]) -> None:
         raise UsageError(f"The values of --env have over {_MAX_CHARACTERS:,} characters. Send a file instead.")
 
 
+def check_secrets(command: Sequence[str]) -> None:
+    """Raise a `UsageError` if `command` has a credential, which every site would get."""
+    if names := list_secret_arguments(command):
+        raise UsageError(
+            f"The command has what looks like a credential in {escape_unprintable(format_name_list(names))}, and every "
+            "site would get the command. Remove it, and let the program read it from an environment variable, such as "
+            "HF_TOKEN."
+        )
+
+
 def offer_job(
     folder: JobFolder,
     record: JobRecord,
@@ -44,9 +52,7 @@ def offer_job(
     sent: Sequence[str],
     withdrawn: Sequence[str],
     *,
-    may_change: bool,
-    may_check: bool,
-    allows_other_steps: bool,
+    is_edited: bool,
 ) -> None:
     """Let the coordinator of the job in `folder` offer its command and its files, and list those.
 
@@ -56,55 +62,38 @@ def offer_job(
         report: That of its check, if it has just had one.
         sent: The paths of --send.
         withdrawn: Those of --withdraw.
-        may_change: Whether a job that has begun may continue with other files or variables.
-        may_check: Whether a changed program may run briefly, for its new fingerprint. Otherwise it has none.
-        allows_other_steps: That of such a check.
-
-    Raises:
-        CheckFailed: A changed program has failed in that check.
+        is_edited: Whether the job has begun, and now continues with other files, variables or arguments.
     """
     if record.sends_nothing and _is_too_long(record.command):
         say("The command is too long to be sent, so the other sites must name their own after their tokens.")
         return
     earlier = folder.read_shared() if record.state == "begun" else None
-    old = earlier.offer if earlier else Offer(())
     outputs = report.outputs if report else ()
     seen = report.accesses if report else None
     command = _find_typed_command(record)
     shared = choose_files(
         command, sent, earlier, outputs, sends_nothing=record.sends_nothing, seen=seen, withdrawn=withdrawn
     )
-    old = replace(old, files=[x for x in old.files if not any(map(Path(x.name).is_relative_to, shared.withdrawn))])
     variables = {name: os.environ[name] for name in record.variables if name in os.environ}
     offer = replace(shared.offer, seed=record.seed, hash_seed=record.hash_seed, variables=variables)
     if lineage := folder.get_own_site(record).describe("").read_lineage():
         offer = replace(offer, origin=lineage.origin, hosts=lineage.hosts)
-    changes = [*_iter_changes(old, offer, has_files=not record.sends_nothing)] if record.seed is not None else []
-    if changes and not may_change:
-        raise UsageError(
-            f"This folder has an unfinished job, but this has changed since it began: "
-            f"{escape_unprintable(format_name_list(changes))}. Pass --resume to continue that job with the changes, to "
-            "which the other sites must then agree, or --new to start another."
-        )
-    fingerprint = report.fingerprint if report else old.fingerprint
-    if earlier and (changes or list(old.command) != list(offer.command)):
-        fingerprint = None
-    if old.fingerprint and not fingerprint and may_check and not record.sends_nothing:
-        say("Taking the fingerprint of the changed program, which the other sites must match.")
-        settings = record.settings | {"check": "fingerprint"}
-        report = run_check(record.command, times_steps=False, allows_other_steps=allows_other_steps, settings=settings)
-        fingerprint = report.fingerprint
-    offer = replace(offer, fingerprint=None if record.sends_nothing else fingerprint)
-    is_same = earlier and not changes and list(old.command) == list(offer.command) and old.variables == variables
-    offer = replace(offer, edition=(old.edition or old.digest) if is_same else offer.digest)
-    folder.write_shared(shared._replace(offer=offer))
-    _keep_first_content(folder, [each for each in offer.files if seen and each.name in seen.written])
-    _describe(offer)
-    if names := list_secret_arguments(offer.command):
+    old = earlier.offer if earlier and not is_edited else None
+    fingerprint = report.fingerprint if report else old.fingerprint if old else None
+    offer = replace(offer, fingerprint=None if record.sends_nothing else fingerprint, has_own_data=record.has_own_data)
+    offer = replace(offer, edition=(old.edition or old.digest) if old and old.variables == variables else offer.digest)
+    _publish(folder, shared._replace(offer=offer))
+    if record.salt and find_train_arguments(offer.command) is not None:
         say(
-            f"The command has what looks like a credential in {escape_unprintable(format_name_list(names))}, and every "
-            "site gets the command. To keep it here, stop the job, and put it in an environment variable."
+            "Of a table, they get the names of the columns, their scaling and the target's classes. The categories of "
+            "the input columns leave only as hashes."
         )
+
+
+def _publish(folder: JobFolder, shared: SharedFiles) -> None:
+    folder.write_shared(shared)
+    keep_copies(folder, shared)
+    _describe(shared.offer)
 
 
 def _find_typed_command(record: JobRecord) -> Sequence[str]:
@@ -132,39 +121,32 @@ def change_offer(folder: JobFolder, sent: Sequence[str], withdrawn: Sequence[str
         raise UsageError("This job has --send-nothing. To send files, stop it, and pass --send with its command.")
     old = earlier.offer
     shared = choose_files(old.command, sent, earlier, (), sends_nothing=False, withdrawn=withdrawn)
-    named = [shorten(path, Path.cwd().resolve()) for path in sent]
-    # Any other file keeps the job's version, so that a resume still notices its change.
-    unchanged = {each.name: each for each in old.files if not any(map(Path(each.name).is_relative_to, named))}
-    files = [unchanged.get(each.name, each) for each in shared.offer.files]
-    stamps = {each.name: (earlier if each.name in unchanged else shared).stamps[each.name] for each in files}
+    named = {Path(shorten(path, Path.cwd().resolve())).as_posix() for path in sent}
+    versions = {each.name: each for each in old.files}
+    for each in shared.offer.files:
+        first = versions[each.name].digest if each.name in versions else earlier.retired.get(each.name, each.digest)
+        if first != each.digest and (each.name in named or each.name not in versions):
+            raise UsageError(
+                f"{shell_quote(each.name)} has changed, but a job keeps the version with which it began. To continue "
+                "with the new one, stop the job, and run its command with --resume."
+            )
+    files = [versions.get(each.name, each) for each in shared.offer.files]
+    stamps = {each.name: (earlier if each.name in versions else shared).stamps[each.name] for each in files}
+    gone = {x.name: x for x in old.files if x.name not in stamps}
+    for name in [name for name in gone if not any(map(Path(name).is_relative_to, shared.withdrawn))]:
+        files.append(gone.pop(name))  # The user has deleted it, but the job may have a copy.
+        stamps[name] = earlier.stamps[name]
+    retired = {**earlier.retired, **{name: each.digest for name, each in gone.items()}}
     if withdrawn and {each.name for each in old.files} <= stamps.keys() and old.folders == shared.offer.folders:
         raise UsageError(f"The job offers nothing at {format_name_list([*map(shell_quote, withdrawn)])}. Check that.")
     offer = replace(old, files=files, folders=shared.offer.folders, data_arguments=shared.offer.data_arguments)
-    offer = replace(offer, edition=old.edition or old.digest)
-    folder.write_shared(shared._replace(offer=offer, stamps=stamps))
-    _describe(offer)
+    offer = replace(offer, edition=old.edition or old.digest, is_ordered=True)
+    _publish(folder, shared._replace(offer=offer, stamps=stamps, retired=retired))
     say("This holds for each site that joins from now on. Those that already train keep what they have.")
 
 
 def _is_too_long(command: Sequence[str]) -> bool:
     return len(" ".join(shorten_command(command, Path.cwd().resolve()))) > MAX_COMMAND_CHARACTERS
-
-
-def _keep_first_content(folder: JobFolder, files: Sequence[OfferedFile]) -> None:
-    """Copy the `files` that the job reads and later rewrites, so that a late site can still fetch them."""
-    for each in files:
-        try:
-            folder.kept.mkdir(exist_ok=True)
-            shutil.copyfile(each.name, folder.kept / each.digest)
-        except OSError as error:
-            raise storage_error(folder.kept, error) from None
-
-
-def _iter_changes(old: Offer, new: Offer, *, has_files: bool) -> Iterator[str]:
-    """Yield the name of each file and variable of the `old` offer that the `new` one lacks or has changed."""
-    digests = {each.name: each.digest for each in new.files}
-    yield from (each.name for each in old.files if has_files and digests.get(each.name) != each.digest)
-    yield from (f"the variable {name}" for name, value in old.variables.items() if new.variables.get(name) != value)
 
 
 def _describe(offer: Offer) -> None:

@@ -17,10 +17,13 @@ _OUTPUT_OPTION = re.compile(
 )
 _ABSOLUTE = re.compile(r"""(?:^|(?<=[=,:@\["']))(?:~|/(?!/)|[A-Za-z]:[\\/])[^,\]"']*""")
 _SEPARATORS = re.compile(r"""[,:;@\[\]"']""")
-_SETTING = re.compile(r"""([\w.-]+)["']?(?:\s*[:=]\s*| +)["']?([^\s"',;]+)""")
+_SETTING = re.compile(r"""([\w.-]+)["']?(?:\s*[:=]\s*| +)["']?([^\s"',;]{1,1000})""")
 _QUOTED = re.compile(r"""["']([^"'\n]{1,200})["']""")
 _CONFIGURATIONS = (".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".conf", ".gin", ".sh", ".bash", ".ps1", ".py")
 _MAX_CONFIGURATION_BYTES = 256 << 10
+_MAX_PATH = 1000
+_MAX_OPTION = 200
+_SIGNS = 4  # A path follows one of the first equals signs in a word, or the last.
 
 
 def shorten_command(command: Sequence[str], root: Path) -> list[str]:
@@ -60,22 +63,28 @@ def list_output_values(words: Sequence[str]) -> list[str]:
     return [value for option, value in pairs if _OUTPUT_OPTION.fullmatch(option) and "\0" not in value]
 
 
+def is_configuration(name: str) -> bool:
+    """Return whether the file with that `name` is a script or a configuration."""
+    return name.endswith(_CONFIGURATIONS)
+
+
 def read_configured(path: Path, root: Path) -> tuple[list[str], list[str]]:
     """Return the existing paths that a configuration or a script at `path` names, and the values of its outputs."""
     text = ""
     with suppress(OSError):
         if path.suffix in _CONFIGURATIONS and path.is_file() and path.stat().st_size <= _MAX_CONFIGURATION_BYTES:
             text = re.sub(r"(?m)(^|\s)#.*", "", path.read_text("utf-8-sig", "replace"))
-    settings = (_SETTING.match(text, start.start()) for start in re.finditer(r"(?<![\w.-])[\w.-]", text))
-    outputs = [shorten(each[2], root) for each in settings if each and _OUTPUT_OPTION.fullmatch(each[1].lower())]
+    keys = [key for key in re.finditer(r"[\w.-]+", text) if len(key[0]) <= _MAX_OPTION]
+    settings = (_SETTING.match(text, key.start()) for key in keys if _OUTPUT_OPTION.fullmatch(key[0].lower()))
+    outputs = dict.fromkeys(shorten(each[2], root) for each in settings if each)
     words = _QUOTED.findall(text)
     if path.suffix == ".py":  # A pattern without a folder is usually meant for one that the code has chosen.
         words = [word for word in words if not word.startswith("*")]
     else:
         words += [part for word in text.split() if not word.endswith(":") for part in _split_word(word)]
-    values = dict.fromkeys(shorten(word, root) for word in words)
+    values = dict.fromkeys(shorten(word, root) for word in dict.fromkeys(words) if len(word) <= _MAX_PATH)
     named = [each for value in values if value not in outputs for each in _expand(value)]
-    return [each for each in named if Path(each).parts and not is_outside(each)], outputs
+    return [each for each in named if Path(each).parts and not is_outside(each)], list(outputs)
 
 
 def list_outside(words: Sequence[str]) -> list[str]:
@@ -107,6 +116,8 @@ def _shorten_path(text: str, root: Path) -> str:
     with suppress(OSError, RuntimeError, ValueError):
         path = Path(os.path.normpath(Path(text).expanduser()))
         for start in [*reversed(path.parents), path] if path.is_absolute() else ():
+            if not start.exists():
+                break
             if start.resolve().is_relative_to(root):
                 inner = (start.resolve() / path.relative_to(start)).relative_to(root).as_posix()
                 return inner + "/" * text.endswith("/")
@@ -114,11 +125,12 @@ def _shorten_path(text: str, root: Path) -> str:
 
 
 def _split_word(word: str) -> Iterator[str]:
-    """Yield `word`, whatever follows an equals sign in it, and the entries of any list in those."""
-    for value in (word, *(word[sign.end() :] for sign in re.finditer("=", word))):
-        yield value
-        if "://" not in value:
-            yield from (entry.strip() for entry in _SEPARATORS.split(value))
+    """Yield `word` and the entries of any list in it, each also without a name and an equals sign at its start."""
+    parts = word.split("=")
+    last_address = max((number for number, part in enumerate(parts) if "://" in part), default=-1)
+    for entry in (word, *map(str.strip, _SEPARATORS.split("=".join(parts[last_address + 1 :])))):
+        yield from (entry.split("=", signs)[-1] for signs in range(min(_SIGNS, entry.count("=")) + 1))
+        yield entry.rpartition("=")[2]
 
 
 def _expand(value: str) -> list[str]:

@@ -1,12 +1,14 @@
-"""The progress in a job's record, and the wait of a returning host for a site that has got further."""
+"""The progress in a job's record, the question before a resume, and the wait for a site that has got further."""
 
+import sys
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from anabranch.errors import CommunicationError
-from anabranch.launcher.folder import JobRecord
+from anabranch.errors import CommunicationError, UsageError
+from anabranch.launcher.fetching import confirm
+from anabranch.launcher.folder import JobRecord, SiteFolder
 from anabranch.launcher.lines import say
 from anabranch.sites import Visit, read_heartbeat_seconds
 from anabranch.utils.formatting import format_name_list
@@ -34,6 +36,20 @@ def describe_resumption(record: JobRecord, own: int | None) -> str:
     if own is None:
         return reached
     return f"{reached} This site " + (f"resumes from step {own:,}." if own else "has no checkpoint.")
+
+
+def ask_to_resume(record: JobRecord, site: SiteFolder) -> None:
+    """Raise a `UsageError` unless the user agrees to resume the loop of `site`, if that has no `out` of its own."""
+    own = site.read_saved_step()
+    if not (site.has_loop_copy() and (own or set(record.sites) - {record.site_name})):
+        return
+    say(
+        f"This folder has an unfinished job.{describe_resumption(record, own)} A resume restores the weights, the "
+        "optimizer, the schedulers and the place in the data, but none of the script's own variables, such as a best "
+        "score or a moving average. Files that the script replaces are kept aside."
+    )
+    if not (sys.stdin and sys.stdin.isatty() and confirm("Resume it?", "resume")):
+        raise UsageError("Nothing has been started. Pass --resume to continue that job, or --new to start another.")
 
 
 def await_other_sites(

@@ -2,21 +2,22 @@
 
 import json
 import os
-import stat
 import subprocess
 import sys
 from collections import Counter
 from collections.abc import Collection, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
 from anabranch.errors import UsageError
 from anabranch.hosted.check_report import Accesses
 from anabranch.launcher.finder import Finder
 from anabranch.launcher.libraries import list_versions
-from anabranch.launcher.lines import ByteProgress, say
+from anabranch.launcher.lines import say
 from anabranch.launcher.paths import list_named, list_output_values, read_configured, shorten, shorten_command
-from anabranch.sites import MAX_FILES, Offer, OfferedFile, SharedFiles, hash_file
+from anabranch.launcher.snapshot import hash_files, list_in_order
+from anabranch.sites import MAX_FILES, Offer, OfferedFile, SharedFiles
 from anabranch.utils.formatting import escape_unprintable, format_bytes, format_count, shell_quote
 
 _LISTED_FILES = 12
@@ -70,13 +71,16 @@ def choose_files(
             names |= _ask({path: files for path in wanted if (files := finder.find([path]) - names)})
             folders |= finder.list_folders([*named, *sent], [*values, *configured_outputs, *seen.written])
         finder.report()
-    shared = _hash_files(sorted(names), root, earlier)
+    _check_count(names)
+    shared = hash_files(list_in_order(names, earlier.offer if earlier else None), earlier)
     folders = {each for each in folders if not any(map(PurePosixPath(each).is_relative_to, held))}
     folders -= {parent.as_posix() for name in [*names, *folders] for parent in PurePosixPath(name).parents}
     offer = Offer(words, shared.offer.files, data_arguments, list_versions(), folders=sorted(folders) if names else [])
+    offer = replace(offer, is_ordered=True)
     if name := offer.find_collision():
         raise UsageError(f"{name} differs from another name only in its case, as some systems forbid. Rename it.")
-    return shared._replace(offer=offer, withdrawn=held)
+    rewritten = sorted(names & {*seen.written, *(earlier.rewritten if earlier else ())})
+    return shared._replace(offer=offer, withdrawn=held, rewritten=rewritten)
 
 
 def check_sent(paths: Sequence[str], flag: str = "--send") -> None:
@@ -97,7 +101,7 @@ def format_files(files: Sequence[OfferedFile], folders: Sequence[str] = ()) -> l
     """
     suffixes = Counter(PurePosixPath(each.name).suffix for each in files if "/" not in each.name)
     groups = dict[str, list[OfferedFile]]()
-    for each in files:
+    for each in sorted(files):
         folder, slash, _ = each.name.partition("/")
         suffix = PurePosixPath(each.name).suffix
         name = folder + slash if slash or suffixes[suffix] <= _LISTED_FILES else f"*{suffix}"
@@ -144,11 +148,16 @@ def _ask(wanted: dict[str, set[str]]) -> set[str]:
     return set()
 
 
+def find_train_arguments(words: Sequence[str]) -> Sequence[str] | None:
+    """Return the arguments of `anabranch train` in the command `words`, or None if that is another program."""
+    start = 3 if list(words[1:3]) == ["-m", "anabranch"] else 1 if Path(words[0]).stem == "anabranch" else 0
+    return words[start + 1 :] if start and list(words[start : start + 1]) == ["train"] else None
+
+
 def _find_data_arguments(words: Sequence[str]) -> list[str] | None:
-    start = 3 if words[1:3] == ["-m", "anabranch"] else 1 if Path(words[0]).stem == "anabranch" else 0
-    if not start or words[start : start + 1] != ["train"]:
+    if (of_train := find_train_arguments(words)) is None:
         return None
-    command = [sys.executable, "-P", "-m", "anabranch.training.joining.offering", *words[start + 1 :]]
+    command = [sys.executable, "-P", "-m", "anabranch.training.joining.offering", *of_train]
     with suppress(ValueError, IndexError):
         output = subprocess.run(command, capture_output=True, check=False).stdout
         arguments = json.loads(output.splitlines()[-1])
@@ -156,22 +165,9 @@ def _find_data_arguments(words: Sequence[str]) -> list[str] | None:
     return None
 
 
-def _hash_files(names: Sequence[str], root: Path, earlier: SharedFiles | None) -> SharedFiles:
+def _check_count(names: Collection[str]) -> None:
     if len(names) > MAX_FILES:
         raise UsageError(
             f"The job has {len(names):,} files to send, and the limit is {MAX_FILES:,}. Pack them into a few, or pass "
             "--send-nothing and copy them by hand."
         )
-    known = {(x.name, x.size, earlier.stamps[x.name]): x.digest for x in earlier.offer.files} if earlier else {}
-    kept = {x.name: x for x in earlier.offer.files if earlier.find_kept(x)} if earlier else {}
-    states = {name: (root / name).stat() for name in names}
-    keys = {name: (name, state.st_size, state.st_mtime_ns) for name, state in states.items()}
-    files = []
-    with closing(ByteProgress("Reading", sum(key[1] for key in keys.values() if key not in known))) as progress:
-        for name, state in states.items():
-            if name in kept:
-                files.append(kept[name])
-                continue
-            digest = known.get(keys[name]) or hash_file(root / name, progress.count).hexdigest()
-            files.append(OfferedFile(name, state.st_size, digest, bool(state.st_mode & stat.S_IXUSR)))
-    return SharedFiles(Offer((), files), root, {name: state.st_mtime_ns for name, state in states.items()})

@@ -61,6 +61,7 @@ def take_over(name: str) -> tuple[JobFolder, JobRecord]:
         job.write_shared(SharedFiles(run.offer, Path.cwd(), {each.name: 0 for each in run.offer.files}))
     has_files = bool(run.offer and run.offer.files)  # A site's own files are not for the others.
     record = replace(record, sends_nothing=not has_files, variables=sorted(run.offer.variables if run.offer else ()))
+    record = replace(record, has_own_data=site.read_data_rule() == "own" or bool(run.offer and run.offer.has_own_data))
     say(f"This site is now the host, in {Path.cwd()}. The job has new keys, so the other sites need the new tokens.")
     return job, record
 

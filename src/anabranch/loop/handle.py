@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 from weakref import WeakSet
 
@@ -294,6 +294,7 @@ class Spread:
                 "optimizer, so write: loader = replica.prepare(loader)"
             )
         self._check_connected("prepare")
+        self._check_data(loader)
         return self._epochs.prepare(loader, keep_order=keep_order, multiple_of=_check_multiple(multiple_of))
 
     def batches(self, loader: Iterable[T], *, multiple_of: int = 1) -> Iterator[T]:
@@ -320,7 +321,13 @@ class Spread:
         self._check_connected("batches")
         if self._is_checked_without_length or not self._setup.events.total_steps:
             raise UsageError("batches needs the length of the job. Pass steps to spread.")
+        self._check_data(loader)
         return self._batches.iter_until_end(loader, _check_multiple(multiple_of))
+
+    def _check_data(self, loader: object) -> None:
+        if self._checkpoints:
+            with self._guard():
+                self._checkpoints.check_data(loader)
 
     def mean(self, value: float | Tensor, weight: float | Tensor = 1.0) -> float:
         """Return the mean of `value` over all processes, which call this method at the same step and get one result.
@@ -398,8 +405,6 @@ class Spread:
         if self._finished:
             return
         with self._guard(), self._undo:
-            if self._checkpoints:
-                self._checkpoints.check_progress()
             if "_progress" in vars(self):
                 self._progress.undo_void_step()
                 self._progress.passes.run_deferred(math.inf)
@@ -693,7 +698,10 @@ def start_managing(replica: Spread, arguments: "LoopArguments | None", site: "Si
             has_resumed = bool(arguments and arguments.plan.resumes)
             device = runners[0].flat.parameters[0].device
             generators = site.generators
-            generators.separate(device, setup.optimizers, progress.workers.process_seed, has_restored_torch=has_resumed)
+            seed = progress.workers.process_seed
+            generators.separate(
+                device, setup.optimizers, seed, has_restored_torch=has_resumed, splits=bool(setup.split)
+            )
             progress.separate_noise = generators.keep_apart
             progress.accept_seeds = generators.accept_seeds
             call_at_end(replica, lambda error: None if error else generators.reunite())
@@ -718,26 +726,26 @@ def watch_hosted_training(replica: Spread) -> None:
     if hosted.read_note("saved") is None:
         note_saved(0, hosted.folder)
     process.has_trained = True
-    process.open_sites += 1
+    process.open_site()
     process.can_save = progress.can_save
     process.find_open_step = progress.find_open_step
     restore_interrupts = delay_interrupts()
 
-    def note_end() -> None:
+    def note_end(error: BaseException | None) -> None:
         if progress.has_ended:
             hosted.withdraw_receipt("unfinished")
+        if progress.has_ended and error is None:
+            process.end_training()
 
     def end_job(error: BaseException | None) -> None:
-        atexit.unregister(note_end)
+        atexit.unregister(end_without_finish)
         restore_interrupts()
         process.can_save = lambda: True
         process.find_open_step = lambda: None
         process.open_sites -= 1
-        note_end()
-        if error is None and progress.has_ended:
-            process.job_number += 1
+        note_end(error)
 
-    atexit.register(note_end)  # A loop with `steps` needs no `finish`.
+    end_without_finish = atexit.register(partial(note_end, None))  # A loop with `steps` needs none.
     call_at_end(replica, end_job)
 
 

@@ -33,7 +33,6 @@ class LoopArguments:
         directory: The place of its checkpoints, if it has one.
         is_finished: Whether its directory holds the end of its training.
         copy: The `out` from the launcher, if the script has passed none.
-        idle_error: What must end the loop if it takes no step, since its checkpoint is that of another command.
     """
 
     def __init__(self, arguments: Mapping[str, Any], site: str, optimizers: Sequence[Optimizer]) -> None:
@@ -47,14 +46,13 @@ class LoopArguments:
         self.directory = LoopDirectory(arguments["out"], site, backup) if "out" in arguments else None
         self.is_finished = False
         self.copy = arguments["out"] if isinstance(arguments.get("out"), SiteCopy) else None
-        self.idle_error = None
         if self.directory and self.copy:
             begin_attempt(self.directory, optimizers)
             self._plan_from_copy(self.copy, self.directory.read_newest_header())
         elif self.directory:
             extra_state.encode("scheduler", [schedule.state_dict() for schedule in self.schedules])  # to fail early
             if is_hosted():
-                self.idle_error = claim_directory(self.directory)
+                claim_directory(self.directory)
             begin_attempt(self.directory, optimizers)
             header = self.directory.read_newest_header()
             self._plan_from(header)

@@ -29,7 +29,7 @@ from anabranch.strategies.registry.parser import ParsedStrategy
 from anabranch.training.config.model import RANDOM_WEIGHTS, ModelDescription
 from anabranch.training.config.resolution import SITE_CHECKPOINT_SECONDS
 
-DATA, COORDINATOR, MODEL = "DATA", "HOST:29400", "MODULE:FUNCTION"
+DATA, COORDINATOR, MODEL = "DATA", "https://HOST:29400", "MODULE:FUNCTION"
 """The placeholders for the options that a plan was not given."""
 TCP_WINDOW = 4 << 20
 """The bytes that one connection carries per round trip, with Linux's default buffers."""
@@ -185,7 +185,7 @@ class Job:
 
     def make_join_commands(self, shares: Sequence[Share]) -> tuple[str, ...]:
         """Return the short command of each site but the first. A coordinator on the direct path has no tokens."""
-        if self.coordinator and not self.relay:
+        if not self.relay:
             return ()
         commands = []
         for site, share in enumerate(shares[1:], 1):
@@ -195,7 +195,7 @@ class Job:
                 *self._list_batch(shares, site),
                 *self._list_speed(share),
             ]
-            options += ["--join", self.coordinator] if self.coordinator else []
+            options += ["--join", self.coordinator or COORDINATOR]
             options += [] if _is_published(self.model) else ["--model", self.model]
             command = shlex.join(["anabranch", "join", *map(str, options), *self._list_backup()])
             commands.append(_add_launcher(share.topology.span, share.topology.size // share.topology.span, command))
@@ -229,7 +229,7 @@ class Job:
 
     def _host_coordinator(self) -> str:
         address = self.coordinator or COORDINATOR
-        hosting = ["--listen", address]
+        hosting = ["--no-keys", "--listen", address]
         if self.relay:  # The sites may know the machine by the address of its NAT.
             host, port = parse_relay_address(address)
             hosting = ["--listen", f"{'[::]' if ':' in host else '0.0.0.0'}:{port}", "--keys", KEYS]

@@ -17,7 +17,7 @@ from anabranch.planning.alternatives import (
     time_largest_site,
 )
 from anabranch.planning.candidates import list_compared, parse_strategies
-from anabranch.planning.commands import Job, name_model
+from anabranch.planning.commands import COORDINATOR, Job, name_model
 from anabranch.planning.figures import PlanSite, rank_row
 from anabranch.planning.homes import SiteRates, list_values, parse_price, parse_rate, repeat_for_sites
 from anabranch.planning.machines import Machines, describe_machines
@@ -135,7 +135,7 @@ def plan(
         price: Price of one GPU for an hour, in any currency, or one for each site as in [0.4, 0.1].
         data: The training data, for the commands. It is not read.
         coordinator: The address at which the sites meet: "https://HOST:PORT" for a coordinator that relays all traffic,
-            whose link and capacity then limit the job, or "HOST:PORT" for the direct path.
+            whose link and capacity then limit the job, or "HOST:PORT" for the direct path. Default: a relay.
         coordinator_bandwidth: Bandwidth of a relaying coordinator that is at none of the sites.
         egress_price: Price of a gigabyte that leaves a site or the coordinator, in the currency of `price`.
         upload: Rate at which a site sends, or one for each as in "40Mbit/s,10Mbit/s". It replaces `bandwidth`.
@@ -337,15 +337,14 @@ def _check_numbers(counts: Mapping[str, Any]) -> None:
 def _find_relay(coordinator: str | None, bandwidth: float | str | None) -> RelayLink | None:
     """Check the coordinator's address, and return its link if it relays."""
     name = "coordinator_bandwidth"
-    if not is_relay_address(coordinator):
-        if coordinator is not None:
-            Coordinator.find(str(coordinator))
+    if coordinator is not None and not is_relay_address(coordinator):
+        Coordinator.find(str(coordinator))
         if bandwidth is not None:
             raise UsageError(
                 f"{flag(name)} applies only to a relay. Pass {flag('coordinator')} with https://HOST:PORT."
             )
         return None
-    parse_relay_address(str(coordinator))
+    parse_relay_address(coordinator or COORDINATOR)
     return RelayLink(None if bandwidth is None else parse_rate(name, bandwidth))
 
 

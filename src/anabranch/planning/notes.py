@@ -281,12 +281,10 @@ def describe_placeholders(job: Job) -> Iterator[str]:
         missing.append(f"{DATA} (--data, or data= in Python)")
     if job.model == MODEL:
         missing.append(MODEL)
-    caution = ""
     if job.coordinator is None and job.has_sites:
         missing.append(f"{COORDINATOR} (--coordinator, or coordinator=)")
-        caution = " Their traffic is not encrypted unless you plan with https://HOST:PORT."
     if missing:
-        yield f"The commands have placeholders for you to fill in: {', '.join(missing)}.{caution}"
+        yield f"The commands have placeholders for you to fill in: {', '.join(missing)}."
 
 
 def describe_relay(job: Job) -> Iterator[str]:

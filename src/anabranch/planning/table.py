@@ -61,8 +61,7 @@ def list_join_blocks(row: PlanRow | None) -> dict[str, list[str]]:
     """Return the other sites' commands of `join`, like `list_command_blocks`."""
     blocks = {}
     for site, command in enumerate(row.join_commands if row else (), 1):
-        condition = "" if " --join " in command else " with an https:// coordinator,"
-        blocks[f"or{condition} only this at site {site}"] = _wrap(command)
+        blocks[f"or only this at site {site}"] = _wrap(command)
     return blocks
 
 

@@ -50,7 +50,7 @@ def find_coordinator(
     relay = find_relay(address, token_file=token_file, token=token)
     if IS_WINDOWS and not relay:
         raise UsageError(
-            "A site on Windows can join only through a relay. Start the coordinator with --keys, and pass a token from "
+            "A site on Windows can join only through a relay. Give the coordinator keys, and pass a token from "
             "`anabranch invite`."
         )
     return relay or Coordinator.find(address)

@@ -115,7 +115,7 @@ def _check_store(address: str, seconds: float) -> list[Finding]:
     except CommunicationError as error:
         text, _, remedy = str(error).partition(". ")
         return [problem("port", text, remedy)]
-    remedy = "Use a private network, in which the sites also reach each other, or start the coordinator with --keys."
+    remedy = "Use a private network, in which the sites also reach each other, or remove the coordinator's --no-keys."
     return [
         ok("port", f"{coordinator} answers"),
         note("TLS", "this coordinator has none", remedy),

@@ -74,10 +74,11 @@ Examples:
 All options: anabranch check --help
 """,
     "coordinator": """\
-usage: anabranch coordinator [--keys DIR] [--listen HOST:PORT]
+usage: anabranch coordinator [--keys DIR | --no-keys] [--listen HOST:PORT]
 Host the meeting point of a job whose sites start separately, and show them.
 
-  --keys DIR          relay all traffic over TLS, with the keys in DIR
+  --keys DIR          the folder of its certificate and tokens; default: keys
+  --no-keys           take the direct path, without tokens
   --listen HOST:PORT  default: 0.0.0.0:29400, or without keys 127.0.0.1:29400
 
 With keys, sites connect only outward, each with a token. Without, they connect
@@ -85,10 +86,10 @@ to each other unencrypted, which needs a private network or a VPN.
 The coordinator stores no weights, and can be restarted at any time.
 
 Examples:
-  anabranch coordinator --keys keys
-  anabranch invite east --keys keys --address hub.example.org:29400 > east.token
+  anabranch coordinator
+  anabranch invite east --address hub.example.org:29400 > east.token
   anabranch train book.txt --model gpt --token-file east.token
-  anabranch coordinator --listen 10.0.0.1:29400    in a private network
+  anabranch coordinator --no-keys --listen 10.0.0.1:29400   in a private network
 
 All options: anabranch coordinator --help
 """,

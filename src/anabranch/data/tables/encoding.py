@@ -27,6 +27,7 @@ from anabranch.data.tables.columns import (
     is_typed,
     without_scaling,
 )
+from anabranch.data.tables.hidden_categories import reveal_categories
 from anabranch.errors import flag
 from anabranch.utils.notices import notice
 
@@ -449,7 +450,7 @@ def _match_categories(names: Sequence[str], column: Column) -> list[int]:
     Differences in case and leading zeros are tolerated, because spreadsheets turn True into TRUE and 07 into 7. A
     typed column also accepts other spellings of a number, such as 1.1 for 1.10.
     """
-    categories, tolerant = column.categories, column.is_typed
+    categories, tolerant = reveal_categories(column.categories, names), column.is_typed
     numbers = {_parse_number(name): number for number, name in enumerate(categories)} if tolerant else {}
     numbers.pop(None, None)
     known = {name.lstrip("0") or "0": number for number, name in enumerate(categories) if name.isdecimal()}

@@ -212,6 +212,10 @@ if __name__ == "sitecustomize":
             _note_variables(_hosted)
         if _hosted.get("watched"):
             _note_accesses(_hosted)
+        if _hosted.get("snapshot"):
+            from anabranch_snapshot import follow_snapshot  # type: ignore[import-not-found]
+
+            follow_snapshot(_hosted["snapshot"])
         atexit.register(_note_missing, _hosted, os.path.abspath(""))
         sys.meta_path.insert(0, _Finder(_hosted))
     _run_hidden_sitecustomize()

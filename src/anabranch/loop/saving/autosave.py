@@ -237,7 +237,7 @@ class Autosave:
         self.is_stopping = False
         self.is_urgent = False
         if has_saved and self._workers.process == 0:
-            announce(f"Saved a checkpoint in {self._directory.path} after SIGTERM. The same command resumes from it.")
+            announce(f"Saved a checkpoint in {self._directory.path} after SIGTERM.{self._directory.resumption}")
         if callable(self._handler):  # The program decides by itself what the signal means.
             self._handler(signal.SIGTERM, None)
             return

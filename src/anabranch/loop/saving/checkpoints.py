@@ -25,8 +25,8 @@ from anabranch.loop.saving.autosave import (
     set_random_states,
     shard_like,
 )
+from anabranch.loop.saving.data_digest import are_other_data, digest_data
 from anabranch.loop.saving.directory import LoopDirectory, is_complete
-from anabranch.loop.saving.old_outputs import claim_directory
 from anabranch.loop.saving.retries import list_rates, note_failure
 from anabranch.loop.saving.site_copy import SiteCopy, find_other_schedulers
 from anabranch.loop.saving.state import MODULE_PREFIX
@@ -36,6 +36,7 @@ from anabranch.migrations.options import upgrade_loop_options
 from anabranch.models.state import FROZEN, ModuleState
 from anabranch.strategies import Strategy
 from anabranch.strategies.runtime.roles import may_have_placeholders
+from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
 from anabranch.utils.torch_compat import to_local
@@ -78,7 +79,7 @@ class LoopCheckpoints:
         self._autosave: Autosave | None = None
         self._copy: SiteCopy | None = None
         self._copied: Mapping[str, Any] = {}  # the header of the copy that the site had at its start
-        self._idle_error: Exception | None = None
+        self._has_seen_data = False
 
     def start(self, arguments: LoopArguments, strategy: Strategy, undo: ExitStack) -> None:
         """Resume the loop if it has a checkpoint, and save it until `undo` closes."""
@@ -91,7 +92,6 @@ class LoopCheckpoints:
         }
         sites = self._setup.elastic_group
         self._copy = arguments.copy
-        self._idle_error = arguments.idle_error
         autosave = Autosave(
             self._directory, progress.workers, self._collect, undo, is_site=sites is not None, unasked=bool(self._copy)
         )
@@ -121,6 +121,7 @@ class LoopCheckpoints:
     def _resume(self, autosave: Autosave) -> None:
         if snapshot := autosave.read():
             self._check_header(snapshot[0])
+            self._header = {**self._header, "data": snapshot[0].get("data")}
             self._restore(*snapshot)
 
     def _resume_late(self, autosave: Autosave, is_in_time: bool) -> None:
@@ -151,10 +152,18 @@ class LoopCheckpoints:
         elif self._copy and not self._progress.own_steps:
             self._copy.note_load()
 
-    def check_progress(self) -> None:
-        """Raise a `UsageError` if the loop is about to pass off another command's result as its own."""
-        if self._idle_error and not self._progress.own_steps:
-            raise self._idle_error
+    def check_data(self, loader: object) -> None:
+        """Note the data of the loop's first `loader`, and raise a `CheckpointError` if its checkpoint had others."""
+        if self._has_seen_data or is_hosted():  # The launcher and the sites compare those of a hosted job.
+            return
+        self._has_seen_data = True
+        own = digest_data(loader)
+        if are_other_data(own, self._header.get("data")):
+            raise CheckpointError(
+                f"The checkpoint in {self._directory.path} was trained on other data than this loader has. Restore "
+                f"those, or {self._directory.fresh_start}."
+            )
+        self._header = {**self._header, "data": own or self._header.get("data")}
 
     def allow_signal(self, *, is_allowed: bool) -> AbstractContextManager[None]:
         """Return a context in which SIGTERM saves and stops at once if that `is_allowed`, and otherwise waits."""
@@ -184,7 +193,7 @@ class LoopCheckpoints:
     def _save_interrupted(self, autosave: Autosave) -> None:
         if autosave.try_to_save():
             note_failure(self._directory, self._setup.optimizers, self._header["rates"])
-            announce(f"Saved step {self._progress.steps:,} in {self._directory.path}. The same command resumes it.")
+            announce(f"Saved step {self._progress.steps:,} in {self._directory.path}.{self._directory.resumption}")
 
     def _list_untrained(self) -> dict[str, Tensor]:
         averages = self._setup.averages
@@ -197,9 +206,6 @@ class LoopCheckpoints:
         return {name: x for name, x in tensors.items() if name not in toggled or len(self._setup.optimizers) == 1}
 
     def _end_step(self, autosave: Autosave) -> None:
-        if self._idle_error:  # The new job has extended the earlier one, whose checkpoints are now its own.
-            self._idle_error = None
-            claim_directory(self._directory, has_extended=True)
         sites = self._setup.elastic_group
         with sites.membership.activity.doing("saves") if sites else nullcontext():
             autosave.end_step()

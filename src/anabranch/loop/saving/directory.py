@@ -28,8 +28,8 @@ from anabranch.utils.platforms import delete_file, delete_tree, rename, try_lock
 from anabranch.utils.tensorfile import write_tensors
 from anabranch.utils.torch_compat import to_local
 
-FORMAT = 2
-"""Format 1 had no moving averages, no passes, and at its end no frozen parameters."""
+FORMAT = 3
+"""Format 1 had no moving averages, no passes, and at its end no frozen parameters. Format 2 had no data."""
 _KEPT = 2
 _TENSOR = "anabranch tensor"
 _CPU = torch.device("cpu")
@@ -42,10 +42,13 @@ class LoopDirectory:
 
     Attributes:
         fresh_start: The phrase that tells a user how to do without these checkpoints.
+        resumption: The sentence on how to resume them, or "" if the launcher says that.
+        is_restored: Whether they have just come from the backup.
     """
 
     def __init__(self, out: Any, site: str, backup: str | None = None) -> None:
         self.fresh_start = "pass --new to the launcher" if is_hosted() else "pass another out"
+        self.resumption = "" if is_hosted() else " The same command resumes from it."
         try:
             check_local_path(out, "out")
             self.path = Path(out, re.sub(r"^\.|[/:]", "-", get_first_name(site))).expanduser()
@@ -53,8 +56,9 @@ class LoopDirectory:
             raise UsageError(f"out must be the path of a directory, got {out!r}.") from None
         make_writable_folder(self.path)
         self.bucket: Bucket | None = None
+        self.is_restored = backup is not None and not self.list_numbers()
         if backup is not None:
-            with opening_backups(backup, site, self.path, has_state=bool(self.list_numbers())) as self.bucket:
+            with opening_backups(backup, site, self.path, has_state=not self.is_restored) as self.bucket:
                 restore(self.bucket, self.path, lambda: bool(self.list_numbers()))
 
     def describe(self, number: int, header: Mapping[str, Any]) -> SavedState:

@@ -1,34 +1,35 @@
-"""A new hosted job's treatment of the checkpoints that an earlier job has left in a loop's `out`."""
+"""The rule that a checkpoint in a hosted loop's `out` belongs to one training of one job."""
 
-from anabranch.errors import UsageError
-from anabranch.hosted.site import HostedSite
+import os
+from pathlib import Path
+
+from anabranch.hosted.site import HostedSite, process
 from anabranch.loop.saving.directory import LoopDirectory
 from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.notices import notice
 
 
-def claim_directory(directory: LoopDirectory, *, has_extended: bool = False) -> UsageError | None:
-    """Make `directory` that of this site's job, or return the error that ends the loop unless it `has_extended`."""
+def choose_out(hosted: HostedSite, out: object) -> object:
+    """Return `out`, or a folder in it if an earlier training of the command has had the same."""
+    if not isinstance(out, str | os.PathLike):
+        return out  # `LoopDirectory` explains that.
+    name = hosted.name_path(Path(out).expanduser())
+    hosted.write_note("out", name)
+    is_taken = any(hosted.read_note("out", number) == name for number in range(1, process.job_number))
+    return Path(out, f"training-{process.job_number}") if is_taken else out
+
+
+def claim_directory(directory: LoopDirectory) -> None:
+    """Make `directory` that of this site's job, and move the checkpoints of any other aside."""
     hosted = HostedSite.read()
     outputs = hosted.read_outputs()
     path = hosted.name_path(directory.path)
     if outputs is None or path in outputs["paths"]:
-        return None
-    header = {} if has_extended else directory.read_newest_header()
-    rule = outputs["rule"]
-    error = None
-    if header and (rule == "set aside" or (header["has_ended"] and not hosted.is_first)):
+        return
+    header = directory.read_newest_header()
+    # A backup exists to bring an unfinished job to another machine.
+    is_recovered = directory.is_restored and outputs["rule"] != "set aside" and not header.get("has_ended")
+    if header and not is_recovered:
         notice(f"This job begins afresh. The checkpoints of an earlier one are now in {directory.set_all_aside()}.")
-    elif header:
-        notice(
-            f"This job is new here, but continues from step {header['steps']:,}, which an earlier job has saved in "
-            f"{directory.path}. To begin afresh, pass --new to the launcher."
-        )
-        if rule == "extend" and header["has_ended"]:
-            error = UsageError(
-                f"The job has taken no step, because {directory.path} has the finished training of another command. "
-                "To train this one, pass --new to the launcher, or give the loop another out."
-            )
-    if error is None and get_launcher_rank() == 0:
+    if get_launcher_rank() == 0:
         hosted.write_outputs(outputs | {"paths": [*outputs["paths"], path]})
-    return error

@@ -38,6 +38,7 @@ class SiteGenerators:
         self._device = torch.device("cpu")
         self._own_seeds = dict[str, int]()  # of the generators that have begun like another site's
         self._torch_seeds = list[int]()  # as of the last batch
+        self._is_torch_due = False
         self._batch = (-1, 0)  # the step of that, and its number in the step
         numpy_state = np.random.get_state(legacy=False)["state"]
         # torch's seed stands for the generators of all devices, however many numbers the script has drawn so far.
@@ -51,18 +52,30 @@ class SiteGenerators:
         membership.board.report_generators(self._published, hosted.seed_texts if hosted else None)
 
     def separate(
-        self, device: torch.device, optimizers: Sequence[Optimizer], process: int, *, has_restored_torch: bool
+        self,
+        device: torch.device,
+        optimizers: Sequence[Optimizer],
+        process: int,
+        *,
+        has_restored_torch: bool,
+        splits: bool = False,
     ) -> None:
         """Mix the site's name into each generator that has begun like one of an older site. Collective.
 
         A script that resumes its `optimizers` keeps a state of its own. With `out`, `spread` `has_restored_torch`.
-        `process` differs between those of the site's processes that have different examples.
+        `process` differs between those of the site's processes that have different examples. A hosted loop that
+        `splits` its batches gets its seeds with the first, since it may still draw its data, which must be the job's.
         """
         self._device = device
-        self._separate(optimizers, process, has_restored_torch=has_restored_torch)
+        is_late = splits and self._job_seed is not None and not self._is_trainer
+        self._separate(optimizers, process, has_restored_torch=has_restored_torch, is_late=is_late)
+        self._seed({} if is_late else self._own_seeds)
         self.accept_seeds()
+        self._is_torch_due = is_late and _TORCH in self._own_seeds
 
-    def _separate(self, optimizers: Sequence[Optimizer], process: int, *, has_restored_torch: bool) -> None:
+    def _separate(
+        self, optimizers: Sequence[Optimizer], process: int, *, has_restored_torch: bool, is_late: bool
+    ) -> None:
         membership = self._membership
         older = membership.board.list_older_generators()
         *flags, has_equal_state = membership.processes.broadcast(*(each in older for each in self._published))
@@ -83,10 +96,9 @@ class SiteGenerators:
                 )
             return
         self._own_seeds = seeds
-        self._seed(seeds)
         is_by_launcher = is_unseeded if _TORCH in seeds else self._job_seed is not None
         if seeds and not is_by_launcher and membership.processes.rank == 0:
-            advice = "" if self._is_trainer else _LOOP_ADVICE
+            advice = "" if self._is_trainer or is_late else _LOOP_ADVICE
             announce(
                 f"Another site has the same random seed ({format_name_list([*seeds])}). This one has mixed its name "
                 f"into the seed, so that it has its own noise, dropout and augmentation.{advice}"
@@ -104,12 +116,15 @@ class SiteGenerators:
             if self._read_torch_seeds() != self._torch_seeds and (_TORCH in self._own_seeds or not is_oldest):
                 states = [zlib.crc32(x.get_state().numpy().tobytes()) for x in global_generators(self._device)]
                 seeds[_TORCH] = derive_seed(*states, self._own_seeds.get(_TORCH, self._site_seed)) % 2**32
+            elif self._is_torch_due:
+                seeds[_TORCH] = self._own_seeds[_TORCH]
             self._seed(seeds)
-            self._torch_seeds = self._read_torch_seeds()
+            self.accept_seeds()
 
     def accept_seeds(self) -> None:
         """Note that torch's generators have a state of this site's own, such as that of its checkpoint."""
         self._torch_seeds = self._read_torch_seeds()
+        self._is_torch_due = False
 
     def reunite(self) -> None:
         """After a training of a job with a seed, make those generators equal at all sites that were so before it."""

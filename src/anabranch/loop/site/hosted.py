@@ -13,6 +13,7 @@ from anabranch.errors import UsageError
 from anabranch.hosted.site import HostedSite, process
 from anabranch.loop.arguments import TRAINING_NUMBER, Resolved, SiteOptions, StrategyRequest, format_strategy
 from anabranch.loop.handle import Spread, list_abandoned, watch_hosted_loop, watch_hosted_training
+from anabranch.loop.saving.old_outputs import choose_out
 from anabranch.loop.saving.site_copy import SiteCopy
 from anabranch.loop.wrappers import check_module, find_ddp_group, unwrap_optimizers
 from anabranch.sites import Lobby, check_same_coordinator, find_coordinator, find_token_address
@@ -67,6 +68,8 @@ def enter_launched_job(
     hosted = HostedSite.read()
     loop = dict(loop)
     may_resume = "out" in loop
+    if may_resume and not hosted.check:
+        loop["out"] = choose_out(hosted, loop["out"])
     if not (may_resume or is_trainer or hosted.check or "backup" in loop):
         loop["out"] = SiteCopy(hosted, module)
         may_resume = (hosted.read_note("saved") or [0])[0] > 0
@@ -95,6 +98,7 @@ def joining(own: SiteOptions, *, may_resume: bool) -> Iterator[SiteOptions]:
         end_for_added_batches()
     is_nested = process.is_joining  # A trainer's callback has entered first, and now calls `spread`.
     if not is_nested:
+        process.check_training()
         process.launcher_options = _find_launcher_options(hosted, own, may_resume=may_resume)
     try:
         yield process.launcher_options if hosted.check else own.complete(process.launcher_options)
@@ -126,7 +130,7 @@ def _wait_for_job(hosted: HostedSite) -> Mapping[str, Any]:
         job = lobby.wait_for_turn()
         seeds = lobby.find_seeds()
     assert job is not None
-    if seeds and seeds != hosted.seed_texts and not process.has_trained:
+    if seeds and seeds != hosted.seed_texts and process.is_first_training:
         hosted.ask_for_restart(seeds)  # The program has already drawn from other seeds.
         raise SystemExit(1)
     return job.definition.options

@@ -10,7 +10,9 @@ from typing import Any
 import torch
 
 from anabranch.data import Preparation
+from anabranch.data.tables.hidden_categories import hide_categories
 from anabranch.errors import flag
+from anabranch.hosted.site import HostedSite
 from anabranch.job.checksums import project_values
 from anabranch.job.joint_stopping import may_stop_early
 from anabranch.job.shared_settings import list_strategy_values
@@ -36,6 +38,7 @@ from anabranch.training.config.kinds import (
 from anabranch.training.config.schema import Config
 from anabranch.training.language import load_tokenizer
 from anabranch.training.run import ResolvedRun
+from anabranch.utils.launch_info import is_hosted
 
 _LENGTH = "the number of steps"
 _INTERVAL = "the steps between evaluations"
@@ -146,7 +149,7 @@ def describe_properties(run: ResolvedRun) -> dict[str, Property]:
         elif not (preparation and preparation.text and preparation.text.token_files):  # Ids do not tell their origin.
             properties[_TOKENIZER] = "plain bytes"
     elif preparation:
-        properties |= _describe_data(preparation, has_classes=run.user_objects.classifies)
+        properties |= _describe_data(_hide(preparation), has_classes=run.user_objects.classifies)
     if model.is_built_in and (shape := run.dataset.shape):
         properties["the shape of an example"] = " x ".join(map(str, shape))
     return properties
@@ -174,13 +177,22 @@ def _list_leaves(value: Any) -> Iterator[str | float]:
         yield value
 
 
-def describe_preparation(run: ResolvedRun) -> dict[str, Any] | None:
-    """Return the preparation of the data as other sites adopt it, or None if there is none or it is too large."""
+def _hide(preparation: Preparation) -> Preparation:
+    """Return `preparation` without the names of its categories, if this site hosts a job that sends nothing."""
+    salt = HostedSite.read().salt if is_hosted() else ""
+    return replace(preparation, encoding=hide_categories(preparation.encoding, salt)) if salt else preparation
+
+
+def describe_preparation(run: ResolvedRun, *, is_own: bool = False) -> dict[str, Any] | None:
+    """Return the preparation of the data as other sites adopt it, or None if there is none or it is too large.
+
+    The site's copy, which `is_own`, keeps the names that it must not publish.
+    """
     preparation = run.dataset.preparation
     if preparation is None or run.model.is_language_model:
         return None
-    content = replace(
-        preparation, description="", notes=(), is_shared=False
-    ).as_json()  # The notes name this site's files.
-    # A relay gets it as text inside JSON.
-    return content if len(json.dumps(json.dumps(content))) <= MAX_DEFINITION_BYTES // 2 else None
+    preparation = replace(preparation, description="", notes=(), is_shared=False)  # The notes name this site's files.
+    content = _hide(preparation).as_json()
+    if len(json.dumps(json.dumps(content))) > MAX_DEFINITION_BYTES // 2:  # A relay gets it as text inside JSON.
+        return None
+    return preparation.as_json() if is_own else content

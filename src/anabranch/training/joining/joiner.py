@@ -178,7 +178,7 @@ class Joiner:
         if job and not _has_definition(run, job):
             del run  # Its data are read again.
             return self._adopt(config, job)
-        preparation = describe_preparation(run)
+        preparation = describe_preparation(run, is_own=True)
         if preparation is None and run.dataset.preparation and not run.model.is_language_model:
             notice("The preparation of the data is too large to publish, so other sites must arrive at the same one.")
         if preparation and "table" in preparation:  # This site reads its table as the others will.

@@ -33,7 +33,7 @@ def train(site: int, address: str, **options):
 
 def run_job(work) -> None:
     address = f"127.0.0.1:{find_port()}"
-    with subprocess.Popen([sys.executable, "-m", "anabranch", "coordinator", "--listen", address]) as coordinator:
+    with subprocess.Popen([sys.executable, "-m", "anabranch", "coordinator", "--no-keys", "--listen", address]) as coordinator:
         sites = [multiprocessing.get_context("fork").Process(target=work, args=(site, address)) for site in range(2)]
         try:
             for process in sites:

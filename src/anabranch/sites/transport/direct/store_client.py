@@ -214,7 +214,7 @@ class StoreClient(JobClient):
                 if isinstance(error, NeedsTls) and self.job is None:
                     raise UsageError(
                         f"The coordinator at {self.coordinator} has keys. Join it at https://{self.coordinator}, with "
-                        "a token from `anabranch invite`."
+                        "a token from `anabranch invite`. For the direct path, start it with --no-keys."
                     ) from None
                 self.problem = describe_socket_error(error) if isinstance(error, OSError) else "the connection was lost"
                 self._workers.closed.wait(2 * BEAT_SECONDS)

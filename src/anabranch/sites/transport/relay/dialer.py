@@ -36,7 +36,7 @@ _CLOSING_TURNS = 10  # of the event loop, in which asyncio closes a socket that 
 _OTHER_PROGRAM = "like a coordinator without keys, or another program"
 _CAUSES: dict[str, Cause] = {"full": "busy", "keys": "busy", "stale": "stale"}
 _REMEDIES: dict[Cause, str] = {
-    "port": "Check that `anabranch coordinator --keys DIR` runs there, and that its firewall opens that port.",
+    "port": "Check that `anabranch coordinator` runs there, and that its firewall opens that port.",
     "proxy": "Correct HTTPS_PROXY, or list the host in NO_PROXY. Many proxies allow only port 443.",
     "certificate": "Use a token made with this coordinator's --keys, and let no proxy or load balancer end TLS.",
     "token": "Make a token at the coordinator with `anabranch invite NAME --keys DIR`.",

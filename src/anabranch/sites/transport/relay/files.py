@@ -51,7 +51,8 @@ _SILENT_SECONDS = 60.0
 class SharedFiles(NamedTuple):
     """An `offer` whose files are in `folder`. `stamps` has the time of each one's last change, in nanoseconds.
 
-    The host has `withdrawn` some paths. The folder `kept` has the first content of files that the job itself rewrites.
+    The host has `withdrawn` some paths, with the `retired` files, whose hashes are given by their names. The folder
+    `kept` has copies of the small files, and of those that are `rewritten` by the job itself.
     """
 
     offer: Offer
@@ -59,6 +60,8 @@ class SharedFiles(NamedTuple):
     stamps: Mapping[str, int]
     withdrawn: Sequence[str] = ()
     kept: Path | None = None
+    rewritten: Sequence[str] = ()
+    retired: Mapping[str, str] = {}
 
     def find_kept(self, offered: OfferedFile) -> Path | None:
         """Return the copy of an `offered` file, if there is one."""

@@ -30,6 +30,9 @@ from anabranch.utils.platforms import IS_WINDOWS, delete_tree, rename
 SERVER_NAME = "anabranch-coordinator"
 """The name in the certificate, for clients that cannot pin its hash, such as curl and Prometheus."""
 
+DEFAULT_KEYS = "keys"
+"""The folder in which `anabranch coordinator` keeps its keys, unless it is given another."""
+
 _FORMAT = 1  # of a token's file
 _VALID_DAYS = 20 * 365  # Tokens pin the certificate, so its end would end them all.
 _PRIVATE_FOLDER = 0o700
@@ -147,7 +150,7 @@ class KeyFolder:
         except FileNotFoundError:
             self._tokens.stat()  # Without the folder, nothing is known of the token.
             return None
-        except ValueError:
+        except (ValueError, RecursionError):
             return None
         match content:
             case {"format": 1, "name": str(name), "read_only": bool(is_read_only)}:

@@ -20,13 +20,15 @@ MAX_COMMAND_CHARACTERS = 8000
 SEEDS = 1 << 32
 MAX_NAME_BYTES = 160  # Windows allows 260 characters with the folder.
 
-_FORMAT = 4  # Format 1 had no seeds, variables or fingerprint, 2 no folders or edition, and 3 no origin.
+# Format 1 had no seeds, variables or fingerprint, 2 no folders or edition, 3 no origin, and 4 no order or own data.
+_FORMAT = 5
 _MAX_HOSTS = 100
 _MAX_VERSIONS = 100
 _BLOCK_BYTES = 1 << 20
 _HASH = re.compile(r"[0-9a-f]{64}")
 _VERSION = re.compile(r"[0-9][\w.+!]{0,60}", re.ASCII)
 _FORBIDDEN = re.compile(r'[\\<>:"|?*]')
+_STATE = re.compile(r"\.(anabranch|git)$", re.IGNORECASE)  # The launcher and git would obey what is in these.
 _DEVICE = re.compile(r"(CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(COM|LPT)[0-9¹²³]) *(\..*)?", re.IGNORECASE)
 
 
@@ -56,6 +58,8 @@ class Offer:
         edition: The `digest` with which the host's program has started. Adding or withdrawing a file keeps it.
         origin: After a take-over, the fingerprint of the job's first coordinator in hex, which identifies the job.
         hosts: In that case, the names of the sites that have been its host, the present one last.
+        is_ordered: Whether the files are in the order in which the host's folders list them.
+        has_own_data: Whether a site may have other examples than the host.
     """
 
     command: Sequence[str]
@@ -70,6 +74,8 @@ class Offer:
     edition: str = ""
     origin: str = ""
     hosts: Sequence[str] = ()
+    is_ordered: bool = False
+    has_own_data: bool = False
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "folders", tuple(self.folders))
@@ -83,7 +89,7 @@ class Offer:
     @property
     def digest(self) -> str:
         """The hash of the command, the files and any variables, which is what a user agrees to."""
-        content = [self.command, self.files, *sorted(self.variables.items()), *self.folders]
+        content = [self.command, sorted(self.files), *sorted(self.variables.items()), *self.folders]
         return hashlib.sha256(json.dumps(content).encode()).hexdigest()
 
     @classmethod
@@ -94,7 +100,7 @@ class Offer:
         except (ValueError, RecursionError):
             raise _make_error("it is not JSON") from None
         match content:
-            case {"format": 1 | 2 | 3 | 4, "command": command, "files": list(files), "versions": dict(versions)}:
+            case {"format": 1 | 2 | 3 | 4 | 5, "command": command, "files": list(files), "versions": dict(versions)}:
                 data_arguments = content.get("data_arguments")
             case _:
                 raise _make_error(f"it does not have format {_FORMAT}")
@@ -105,6 +111,9 @@ class Offer:
         known = {name: x for name, x in versions.items() if isinstance(x, str) and _VERSION.fullmatch(x)}
         offer = cls(command, [*map(_parse_file, files)], data_arguments, dict([*known.items()][:_MAX_VERSIONS]))
         offer = _add_folders(offer, content)
+        offer = replace(
+            offer, is_ordered=bool(content.get("is_ordered")), has_own_data=bool(content.get("has_own_data"))
+        )
         if name := offer.find_collision():
             raise _make_error(f"the name {name!r} stands for two files or folders")
         return _add_origin(_add_program_settings(offer, content), content)
@@ -121,8 +130,8 @@ class Offer:
         return ""
 
 
-def find_name_problem(name: str) -> str:
-    """Return why a file with that `name` cannot be sent, or "" if it can."""
+def find_name_problem(name: str, *, may_hide: bool = False) -> str:
+    """Return why a file with that `name` cannot be sent, or "" if it can. One that the host has named `may_hide`."""
     parts = name.split("/")
     is_printable = name.isprintable() or all(x.isprintable() or unicodedata.category(x) == "Zs" for x in name)
     if not is_printable or _FORBIDDEN.search(name):
@@ -131,7 +140,7 @@ def find_name_problem(name: str) -> str:
         return f"more than {MAX_NAME_BYTES} bytes"
     if "" in parts or ".." in parts:
         return "a path that leads out of the folder"
-    if any(part.startswith(".") for part in parts):
+    if any(part.startswith(".") and (not may_hide or _STATE.match(part)) for part in parts):
         return "a hidden part"
     return "a part that Windows forbids" if any(x[-1] in ". " or _DEVICE.fullmatch(x) for x in parts) else ""
 
@@ -199,7 +208,7 @@ def _parse_file(entry: Any) -> OfferedFile:
         case [str(name), int(size), str(digest), bool(is_executable)] if 0 <= size < 1 << 60 and _HASH.fullmatch(
             digest
         ):
-            if problem := find_name_problem(name):
+            if problem := find_name_problem(name, may_hide=True):
                 raise _make_error(f"the name {name[:60]!r} has {problem}")
             return OfferedFile(name, size, digest, is_executable)
     raise _make_error("a file has no valid name, size and hash")

@@ -206,7 +206,8 @@ def find_relay(address: object, *, token_file: str | None = None, token: str | N
         return Relay(host, port, own_token)
     raise UsageError(
         f"The coordinator at {address} needs a token. Make one there with `anabranch invite NAME --keys DIR`, and pass "
-        f"it in the environment variable {TOKEN}, with --token-file, or in Python as token_file or token."
+        f"it in the environment variable {TOKEN}, with --token-file, or in Python as token_file or token. A "
+        "coordinator with --no-keys needs none, and its address has no https://."
     )
 
 
