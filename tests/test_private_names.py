@@ -239,6 +239,9 @@ def test_gradient_scaler():
     scaler.step(optimizer)
     scaler.update()
     assert (module.weight.item(), scaler.get_scale()) == (weight, 2)
+    scaler.unscale_(optimizer)
+    framework_compat.forget_unscaling(scaler, optimizer)
+    assert not framework_compat.is_unscaled(scaler, [optimizer])
     assert getattr(torch.optim.SGD(module.parameters(), fused=True), framework_compat.FUSED_FLAG)
 
 

@@ -201,3 +201,9 @@ def test_withdrawn_path_stays_back_until_it_is_sent_again():
 def test_join_finds_the_paths_that_lead_out_of_the_folder():
     words = ["/bin/tool", "--data=../data", "a,/etc/x", "~/x", "C:\\x", "a/../b", "https://x/../y", "1/2"]
     assert list_outside(words) == ["../data", "/etc/x", "~/x", "C:\\x"]
+
+
+def test_hidden_file_travels_only_by_its_own_name():
+    write(".project-root", ".settings/a.txt", ".settings/.b", ".git/config")
+    names = list_names("python train.py", [".project-root", ".settings", ".git"])
+    assert names == [".project-root", ".settings/a.txt", "train.py"]

@@ -150,8 +150,9 @@ def test_deeply_nested_file_is_named_and_does_not_block_a_new_job(start, tmp_pat
 def test_categories_of_a_private_table_leave_only_as_hashes(start, tmp_path):
     for place, firms in (("host", ["Alder Mills", "Birch"]), ("friend", ["BIRCH", "Elm"])):
         (tmp_path / place).mkdir()
-        rows = (f"{firms[n % 2]},{n * 7 % 11 / 3},{'late' if n % 3 else 'paid'}\n" for n in range(90))
-        (tmp_path / place / "orders.csv").write_text("firm,amount,outcome\n" + "".join(rows))
+        rows = (f"{firms[n % 2]},{n * 7 % 11 / 3},{'late' if n % 3 else 'paid'}\n" for n in range(300))
+        strays = "Birch,ask Alder,paid\n" * (place == "host") + "Birch,pending,paid\n"
+        (tmp_path / place / "orders.csv").write_text("firm,amount,outcome\n" + "".join(rows) + strays)
     options = (*UNCHECKED, "--send-nothing", "--no-split-batches", "--start-sites", "2")
     host = start("host", *options, "--", "anabranch", "train", "orders.csv", "--target", "outcome", "--epochs", "1")
     output = start("join", host.read_token(), "orders.csv", place="friend").finish()
@@ -184,3 +185,11 @@ def test_path_is_found_in_a_long_configuration_without_spaces(tmp_path, monkeypa
     Path("rows.csv").touch()
     Path("c.json").write_text(piece * (250_000 // len(piece)) + ',"data=rows.csv"')
     assert read_configured(Path("c.json"), tmp_path)[0] == ["rows.csv"]
+
+
+@pytest.mark.parametrize("words", [["--hub_token", "made-up-value"], ["-c", "train --api-key made-up-value"]])
+def test_credential_in_the_command_stops_the_host_before_any_token(start, words):
+    output = start("host", *UNCHECKED, "--", "sh", *words).finish(2)
+    assert "environment variable" in output
+    assert "made-up" not in output
+    assert "anabranch join" not in output

@@ -18,7 +18,7 @@ _VALUE = (
     r"\b(hf_[A-Za-z0-9]{30,}|gh[pousr]_[A-Za-z0-9]{30,}|github_pat_\w{30,}|sk-[\w-]{32,}|AKIA[0-9A-Z]{16}|"
     r"xox[abp]-[\w-]{20,}|AIza[\w-]{35})|://[^\s/:@]{1,60}:[^\s/:@]{3,100}@"
 )
-_SETTING = r"(?i:secret|passwo?r?d|(api|access|secret).?key|(auth|access|api|hf|hub).?token)"
+_SETTING = r"(?i:secret|passwo?r?d|(api|access|secret|wandb).?key|(auth|access|api|hf|hub|github).?token)"
 _CONTENT = re.compile(rf"""{_VALUE}|{_SETTING}["']?\s*[:=]\s*["']?(?![a-z]+_[a-z_]+\b)[\w/+-]{{16,}}(?![\w/+.(\[-])""")
 _OPTION = re.compile(rf"-*([\w-]+[._-])?{_SETTING}|--token")
 _KEY_BYTES = 4096
@@ -44,6 +44,8 @@ def list_secret_arguments(words: Sequence[str]) -> list[str]:
     for number, (before, word) in enumerate(pairwise(words), 1):
         option, equals, value = word.partition("=") if re.match(r"[\w.-]+=", word) else (before, "", word)
         is_named = _OPTION.fullmatch(option) and len(value) >= 6 and not value.startswith("-")
-        if is_named or re.search(_VALUE, word):
+        if is_named or _CONTENT.search(word):
             names.append(option if equals or option.startswith("-") else f"argument {number}")
+        elif len(inner := word.split()) > 1:  # a line for a shell
+            names += [name for name in list_secret_arguments(["", *inner]) if not name.startswith("argument")]
     return names

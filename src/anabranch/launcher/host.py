@@ -110,8 +110,7 @@ class HostOptions(SiteOptions):
     check: bool | None = None
     """First run a new job's command for a few steps, and stop if the result would differ. Default: on."""
     resume: bool = False
-    """Resume the unfinished job of this folder, although its command or its files have changed, or its
-    loop has no `out`."""
+    """Resume this folder's unfinished job, although its command or files have changed, or its loop has no `out`."""
     job: int | None = plain_option("N")
     """The number of the job to resume, if this folder has several. Default: the one with this command."""
     take_over: str | None = plain_option("SITE")

@@ -45,7 +45,7 @@ Run a training command as the first site of a job, and print how others join.
   --strategy NAME      default: exact steps; auto is faster on a slow link
   --token-file FILE    use a coordinator that runs elsewhere
   --no-check           begin a new job without `anabranch check`
-  --resume, --new      continue or leave an unfinished job of another command
+  --resume, --new      continue or leave an unfinished job, if `host` asks
 
 The same command resumes the job, with the same tokens.
 

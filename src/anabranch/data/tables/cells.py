@@ -5,6 +5,7 @@ import re
 import numpy as np
 
 from anabranch.data.tables.dates import parse_compact_date, parse_date, parse_duration, series_to_seconds, to_seconds
+from anabranch.data.tables.hidden_categories import reveal_categories
 from anabranch.data.tables.numerals import is_missing, parse_any_number, parse_number, remove_marks, split_unit
 from anabranch.data.tables.schema import ColumnSchema
 from anabranch.data.tables.table import Factors, Table, merge_equal, shorten_cell
@@ -42,7 +43,7 @@ def read_numbers(table: Table, index: int, column: ColumnSchema) -> Array:
     if table.is_parsed(index) and column.type == "numeric":
         return table.numbers(index)
     values, codes = table.strings(index)
-    missing = set(column.missing_words)
+    missing = set(reveal_categories(column.missing_words, values))
     numbers = [np.nan if value in missing or is_missing(value) else parse_cell(value, column) for value in values]
     if None in numbers:
         code = numbers.index(None)

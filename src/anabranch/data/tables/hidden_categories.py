@@ -11,6 +11,7 @@ from dataclasses import replace
 from decimal import Decimal
 
 from anabranch.data.tables.columns import Encoding
+from anabranch.data.tables.schema import TableSchema
 
 # The salt, the hash of the category in any spelling, and that of its own.
 _HIDDEN = re.compile(r"#([0-9a-f]{16}):([0-9a-f]{12}):[0-9a-f]{4}")
@@ -26,6 +27,12 @@ def hide_categories(encoding: Encoding, salt: str) -> Encoding:
         (['1.1', ''], False)
     """
     return tuple(replace(x, categories=tuple(_hide(name, salt) for name in x.categories)) for x in encoding)
+
+
+def hide_missing_words(table: TableSchema, salt: str) -> TableSchema:
+    """Return `table` with hashes for the stray words in its input columns of numbers and dates."""
+    columns = (replace(x, missing_words=tuple(_hide(word, salt) for word in x.missing_words)) for x in table.columns)
+    return replace(table, columns=tuple(columns))
 
 
 def reveal_categories(categories: Sequence[str], names: Sequence[str]) -> Sequence[str]:

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from anabranch.data import Preparation
-from anabranch.data.tables.hidden_categories import hide_categories
+from anabranch.data.tables.hidden_categories import hide_categories, hide_missing_words
 from anabranch.errors import flag
 from anabranch.hosted.site import HostedSite
 from anabranch.job.checksums import project_values
@@ -180,7 +180,10 @@ def _list_leaves(value: Any) -> Iterator[str | float]:
 def _hide(preparation: Preparation) -> Preparation:
     """Return `preparation` without the names of its categories, if this site hosts a job that sends nothing."""
     salt = HostedSite.read().salt if is_hosted() else ""
-    return replace(preparation, encoding=hide_categories(preparation.encoding, salt)) if salt else preparation
+    if not salt:
+        return preparation
+    table = preparation.table and hide_missing_words(preparation.table, salt)
+    return replace(preparation, encoding=hide_categories(preparation.encoding, salt), table=table)
 
 
 def describe_preparation(run: ResolvedRun, *, is_own: bool = False) -> dict[str, Any] | None:
