@@ -50,6 +50,9 @@ class Life:
         options = ("--no-check", "--address", self._address, *options)
         return self.start(machine, "host", *options, "--", "python", SCRIPT, *habits, **variables)
 
+    def resume(self, *habits, **arguments):
+        return self.host(*habits, options=["--resume"], **arguments)
+
     def train_alone(self, *habits):
         self.start("alone", SCRIPT, "plain", *habits, program=[PYTHON]).finish()
         return pytest.approx(self.read_result("alone"), abs=1e-9)
@@ -91,7 +94,7 @@ class RandomLife(Life):
         self.story = [*self._habits, self._machines]
         self._host = "a"
         self._invite = ("--invite", str(len(self._machines) - 1))
-        self._start_host = lambda: self.host(*self._habits, options=["--resume"])
+        self._start_host = lambda: self.resume(*self._habits)
         self._open = {machine: [] for machine in self._machines}
         self._floors = []
 

@@ -48,7 +48,7 @@ def test_loop_without_out_resumes_its_copy_in_a_renamed_folder_and_then_deletes_
     assert "resumes it from step 13" in output
     assert list(life.folder.glob("a/.anabranch/job-1/host/saved/**/*.safetensors"))
     (life.folder / "a").rename(life.folder / "b")
-    output = flatten(life.host(*habits, machine="b").finish())
+    output = flatten(life.resume(*habits, machine="b").finish())
     assert "This site resumes from step 13" in output
     assert "epochs that are finished will be empty" in output
     assert life.read_steps() == list(range(1, 31))
@@ -59,7 +59,7 @@ def test_loop_without_out_resumes_its_copy_in_a_renamed_folder_and_then_deletes_
 @pytest.mark.parametrize("habit", [pytest.param("restores_early", marks=pytest.mark.full_only), "restores_late"])
 def test_script_that_restores_its_own_state_wins(life, habit):
     life.host(habit, FAIL_AT="13").finish()
-    assert "restored a state of its own" in flatten(life.host(habit).finish())
+    assert "restored a state of its own" in flatten(life.resume(habit).finish())
     assert len(life.read_steps()) == 13 + 20
     assert life.read_result("a") == life.train_alone()
 
@@ -75,11 +75,8 @@ def test_job_with_out_resumes_after_its_folder_was_renamed(life):
 @pytest.mark.full_only
 def test_new_job_does_not_pass_off_the_checkpoint_of_another_as_its_result(life):
     life.host("out").finish()
-    assert "finished training of another command" in flatten(life.host("out", "shifted").finish(1))
-    assert "earlier-job-1" in life.host("out", "shifted", options=["--new"]).finish()
+    assert "earlier-job-1" in life.host("out", "shifted").finish()
     assert life.read_result("a") == life.train_alone("shifted")
-    assert "which an earlier job has saved" in flatten(life.host("out", "shifted", "longer", EPOCHS="7").finish())
-    assert life.read_steps()[-6:] == list(range(30, 36))
 
 
 @pytest.mark.full_only
@@ -105,7 +102,7 @@ def test_friend_waits_for_the_host_and_a_plain_host_there_names_its_checkpoint(l
     for place in ("b", f"b/{files.name}"):
         assert f"saved step {saved} in" in flatten(life.host(machine=place).finish(2))
     count = len(life.read_steps())
-    host = life.host()
+    host = life.resume()
     host.await_text("for site2")
     life.start("b", "join", token)
     life.await_steps("a")
@@ -144,7 +141,7 @@ def test_order_is_kept_if_the_host_first_receives_a_friends_older_state(long_lif
         run.process.terminate()
         run.process.wait(scale_timeout(60))
     life.order("a.prepares")
-    host = life.host(*habits)
+    host = life.resume(*habits)
     life.start(*join).await_text("Resuming from step")
     life.order("a.prepares", holds=False)
     life.await_steps("ab")
@@ -213,7 +210,7 @@ def test_host_changes_its_running_job_to_auto_for_good(long_life):
     friend.process.terminate()
     friend.process.wait(scale_timeout(60))
     take_over = shlex.split(re.search(r"\n  anabranch (host --take-over .*)", friend.output)[1])
-    for machine, begin in (("b", lambda: life.start("b", *take_over, "--listen", "127.0.0.1:0")), ("a", life.host)):
+    for machine, begin in (("b", lambda: life.start("b", *take_over, "--listen", "127.0.0.1:0")), ("a", life.resume)):
         run = begin()
         life.await_steps(machine)
         place = machine if machine == "a" else f"b/{next(life.folder.glob('b/job-*')).name}"

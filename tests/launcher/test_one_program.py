@@ -18,6 +18,7 @@ from anabranch.launcher.fetching import is_only_data
 from anabranch.launcher.folder import JobFolder, JobRecord
 from anabranch.launcher.matching import describe_mismatch
 from anabranch.launcher.offering import check_variables, offer_job
+from anabranch.launcher.snapshot import list_changes
 from anabranch.sites import Offer
 
 CLASSIFIER = HERE / "text_classifier.py"
@@ -170,9 +171,8 @@ def test_host_is_told_of_a_site_with_its_own_command_and_other_examples(start):
     friend = start(
         "join", host.read_token(), "--", PYTHON, CLASSIFIER, place="friend", environment={"CHANGES": '{"classes": 1}'}
     )
-    assert "dataset_num_proc" in finish(friend)
-    assert "site2 has other examples than this one" in (output := finish(host))
-    assert "scores here may be too good" in output
+    assert "dataset_num_proc" in finish(friend, 1)
+    assert "site2 has not joined, because its program differs in the examples" in finish(host)
 
 
 def test_host_shows_only_those_words_of_a_report_that_it_can_know():
@@ -192,44 +192,36 @@ def offer(tmp_path, monkeypatch):
     record = JobRecord(["python", "train.py"], "begun", seed=3, hash_seed="3", variables=["RATE"])
     monkeypatch.setenv("RATE", "1")
 
-    def run(*, may_change=False, **changes):
-        offer_job(
-            JobFolder(1),
-            replace(record, **changes),
-            None,
-            (),
-            (),
-            may_change=may_change,
-            may_check=True,
-            allows_other_steps=False,
-        )
+    def run(*, is_edited=False, **changes):
+        offer_job(JobFolder(1), replace(record, **changes), None, (), (), is_edited=is_edited)
         return JobFolder(1).read_shared().offer
 
     return run
 
 
-def test_changed_file_or_variable_is_named_and_needs_resume(offer, tmp_path, monkeypatch):
+def test_changed_file_or_variable_is_named_and_gives_another_edition(offer, tmp_path, monkeypatch):
     first = offer()
     (tmp_path / "train.py").write_text("old")
     assert offer() == first
     (tmp_path / "train.py").write_text("new")
     monkeypatch.setenv("RATE", "2")
-    with pytest.raises(UsageError, match=r"train\.py, the variable RATE\. Pass --resume .* or --new"):
-        offer()
-    assert JobFolder(1).read_shared().offer == first
-    assert offer(may_change=True).variables == {"RATE": "2"}
+    assert list_changes(JobRecord(), JobFolder(1).read_shared(), ()) == ["train.py", "the variable RATE"]
+    assert JobFolder(1).read_shared().find_kept(first.files[0]).read_text() == "old"
+    second = offer(is_edited=True)
+    assert (second.variables, second.edition != first.edition) == ({"RATE": "2"}, True)
 
 
-def test_job_of_an_earlier_release_gets_no_seed_and_follows_its_files_as_before(offer, tmp_path):
+def test_job_of_an_earlier_release_gets_no_seed_and_takes_its_copy_at_a_resume(offer, tmp_path):
     older = {"seed": None, "hash_seed": None, "variables": []}
     first = offer(**older)
     path = JobFolder(1).path / "offer.json"
     stored = json.loads(path.read_text())
     content = {name: json.loads(stored["offer"])[name] for name in ("command", "files", "data_arguments", "versions")}
     path.write_text(json.dumps(stored | {"format": 1, "offer": json.dumps(content | {"format": 1})}))
-    assert JobFolder(1).read_shared().offer == replace(first, edition="")
-    (tmp_path / "train.py").write_text("new")
-    assert (offer(**older).seed, offer(**older).digest != first.digest) == (None, True)
+    shutil.rmtree(JobFolder(1).kept)
+    assert JobFolder(1).read_shared().offer == replace(first, edition="", is_ordered=False)
+    assert offer(**older) == first
+    assert JobFolder(1).read_shared().find_kept(first.files[0]).read_text() == "old"
 
 
 def test_offer_with_variables_always_needs_an_agreement():

@@ -415,7 +415,9 @@ class Membership:
         protocol.connect_early(job)
         if not self._has_entered:
             self._has_entered = True
-            self._report(f"Site {self.name} starts at round {job.position.round:,}, with {self._describe_others()}.")
+            is_resuming = is_provisional and self.settings.history.sites  # It has yet to load the round.
+            start = "resumes" if is_resuming else f"starts at round {job.position.round:,}"
+            self._report(f"Site {self.name} {start}, with {self._describe_others()}.")
         return 0
 
     def confirm_entry(self, export: Export) -> None:
