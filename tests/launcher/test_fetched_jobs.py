@@ -147,7 +147,7 @@ def test_failure_points_to_send_and_other_libraries_get_a_pip_command(host, join
         "a\\..\\up",
         "C:up",
         "a//b",
-        ".bashrc",
+        ".git/config",
         "NUL.txt",
         "a/b.",
         "a\x1bb",

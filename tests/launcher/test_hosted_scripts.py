@@ -112,7 +112,7 @@ def test_coordinator_stays_for_the_other_site_and_the_same_command_brings_the_ho
     children = psutil.Process(host.process.pid).children()
     next(each for each in children if "--epochs" in each.cmdline()).kill()
     host.await_text("the coordinator stays for site2")
-    again = start(*command[:1], *command[1 + len(UNCHECKED) :])
+    again = start(*command[:1], "--resume", *command[1 + len(UNCHECKED) :])
     again.await_text("with the state of site2")
     (tmp_path / "slow").unlink()
     friend.finish()

@@ -1,6 +1,7 @@
 """A checked job only trains, and the trial passes of any other leave its result as it is."""
 
 import json
+from dataclasses import replace
 from itertools import product
 
 import pytest
@@ -142,7 +143,7 @@ def test_record_of_each_format_opens(tmp_path, monkeypatch):
     content = {"format": 2, "command": record.command, "state": "begun", "measurements": record.measurements}
     for later in ({}, {"format": 3, "seed": None, "hash_seed": None, "variables": []}):
         (folder.path / "job.json").write_text(json.dumps(content | later))
-        assert folder.read() == record
+        assert folder.read() == replace(record, has_own_data=True)
 
 
 @pytest.mark.parametrize(

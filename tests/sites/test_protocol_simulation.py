@@ -49,7 +49,7 @@ def test_sites_keep_all_rules_in_exact_steps(number):
     assert counts["exact rounds"] or counts["changes of method at a lone site"]
 
 
-@pytest.mark.parametrize("seed", [*range(4), *range(100_000, 100_008), 100_100])
+@pytest.mark.parametrize("seed", [*range(4), *range(100_000, 100_008), 100_100, 100_356])
 def test_sites_keep_all_rules_through_the_relay(seed):
     problem, history, _ = simulate(seed, is_relayed=True)
     assert not problem, describe_failure(seed, problem, history, is_relayed=True)

@@ -96,9 +96,8 @@ class EvictionPolicy:
         client = self._client
         status = client.get_heartbeat(member).status
         stay = (member, job.get_setback(member).times)
-        if any(
-            member in poll.answers and poll.step == status.step for poll in job.polls.values() if not poll.is_closed
-        ):
+        open_polls = [poll for poll in job.polls.values() if not poll.is_closed and poll.step == status.step]
+        if status.awaits or any(member in poll.answers for poll in open_polls):
             self._entered_at[stay] = client.clock  # It waits for a slower site, which is the one to blame.
         # A site that has entered while this one was waiting could not answer any sooner.
         overdue = min(overdue, client.clock - self._entered_at[stay])
