@@ -250,7 +250,8 @@ class Trainer:
                     self.process.block(seconds := self.site.pace / EVERY)
                     self._hang_if_due()
                     taken += 1
-                    membership.report_step(self.steps * EVERY if is_one_step else step + 1, seconds)
+                    step_seconds = self.site.pace if is_one_step and takes_all else seconds
+                    membership.report_step(self.steps * EVERY if is_one_step else step + 1, step_seconds)
                     due = membership.find_due_step()
             if not self._run_round(REGULAR, 0 if takes_all and membership.is_following else taken / EVERY):
                 continue
