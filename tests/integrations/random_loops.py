@@ -181,7 +181,8 @@ class Script:
                 continue
             count += 1
             self.batches.append(x)
-            LOSSES[loop.loss](self.model, x * (math.nan if is_last and self.is_due("not finite") else 1), self.step)
+            is_bad = is_last and ("not finite", "all", self.step) in loop.events  # also if the step is taken again
+            LOSSES[loop.loss](self.model, x * (math.nan if is_bad else 1), self.step)
             examples += len(x)
             if is_last:
                 for parameter in self.model.parameters() if loop.loss == DIVIDED_BY_LOOP else ():

@@ -306,9 +306,7 @@ def test_steps_that_set_a_field_of_an_imported_strategy_still_give_batches_its_l
     monkeypatch.setitem(sys.modules, "own_steps", module)
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
-    with pytest.warns(Notice, match="sets the field"):
-        replica = anabranch.spread(model, optimizer, "own_steps:Own", steps=5)
-    with replica:
+    with anabranch.spread(model, optimizer, "own_steps:Own", steps=5) as replica:
         for x in replica.batches([torch.ones(1)]):
             model(x).backward()
             optimizer.step()

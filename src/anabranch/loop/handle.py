@@ -712,6 +712,8 @@ def start_managing(replica: Spread, arguments: "LoopArguments | None", site: "Si
         if arguments and not arguments.plan.is_offer:
             progress.end_if_due()
         progress.follow_schedules()
+        if replica._checkpoints:
+            replica._checkpoints.await_data()
 
 
 def watch_hosted_training(replica: Spread) -> None:

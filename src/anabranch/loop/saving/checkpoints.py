@@ -25,7 +25,7 @@ from anabranch.loop.saving.autosave import (
     set_random_states,
     shard_like,
 )
-from anabranch.loop.saving.data_digest import are_other_data, digest_data
+from anabranch.loop.saving.data_digest import are_other_data, digest_data, hash_generators
 from anabranch.loop.saving.directory import LoopDirectory, is_complete
 from anabranch.loop.saving.retries import list_rates, note_failure
 from anabranch.loop.saving.site_copy import SiteCopy, find_other_schedulers
@@ -79,7 +79,7 @@ class LoopCheckpoints:
         self._autosave: Autosave | None = None
         self._copy: SiteCopy | None = None
         self._copied: Mapping[str, Any] = {}  # the header of the copy that the site had at its start
-        self._has_seen_data = False
+        self._generators: int | None = None  # their hash at the end of `spread`, until the first loader
 
     def start(self, arguments: LoopArguments, strategy: Strategy, undo: ExitStack) -> None:
         """Resume the loop if it has a checkpoint, and save it until `undo` closes."""
@@ -152,12 +152,16 @@ class LoopCheckpoints:
         elif self._copy and not self._progress.own_steps:
             self._copy.note_load()
 
+    def await_data(self) -> None:
+        """Let `check_data` take the next loader. The launcher and the sites compare those of a hosted job instead."""
+        self._generators = None if is_hosted() else hash_generators()
+
     def check_data(self, loader: object) -> None:
         """Note the data of the loop's first `loader`, and raise a `CheckpointError` if its checkpoint had others."""
-        if self._has_seen_data or is_hosted():  # The launcher and the sites compare those of a hosted job.
+        if self._generators is None:
             return
-        self._has_seen_data = True
-        own = digest_data(loader)
+        own = digest_data(loader, may_be_drawn=hash_generators() != self._generators)
+        self._generators = None
         if are_other_data(own, self._header.get("data")):
             raise CheckpointError(
                 f"The checkpoint in {self._directory.path} was trained on other data than this loader has. Restore "
