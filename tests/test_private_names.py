@@ -199,6 +199,7 @@ def test_modules_and_optimizers():
     optimizer.register_step_post_hook(print)
     assert torch_compat.has_step_hooks(optimizer)
     scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    torch_compat.load_optimizer_state(optimizer, optimizer.state_dict())
     framework_compat.allow_scheduler_step(optimizer)
     scheduler.step()  # Its warning would be an error here.
 

@@ -21,7 +21,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - name: Run one shard
@@ -37,9 +37,9 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - { versions: oldest, python: "3.11" }
+          - { versions: oldest, python: "3.14" }
           - { versions: newest, python: "3.x" }
-          - { versions: transformers, python: "3.11" }
+          - { versions: transformers, python: "3.14" }
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -57,7 +57,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Install beside other training tools, and test with their versions
         run: .ci/beside
         env:
@@ -74,7 +74,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: constraints.txt
       - name: Install without MPI

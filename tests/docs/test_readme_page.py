@@ -94,8 +94,8 @@ def test_commands_train_one_model_on_two_sites(ran: Ran) -> None:
 
 
 def test_pinned_packages_install_on_the_oldest_python_that_the_readme_names() -> None:
-    assert "With Python 3.11 or newer" in read(PAGE)
+    assert "With Python 3.14 or newer" in read(PAGE)
     pins = set(read("constraints.txt").splitlines())
     pinned = [each.metadata for each in distributions() if f"{each.name}=={each.version}" in pins]
     assert pinned
-    assert [each["Name"] for each in pinned if "3.11.0" not in SpecifierSet(each.get("Requires-Python", ""))] == []
+    assert [each["Name"] for each in pinned if "3.14.0" not in SpecifierSet(each.get("Requires-Python", ""))] == []

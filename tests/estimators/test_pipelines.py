@@ -20,7 +20,7 @@ from anabranch.strategies import Allreduce, Averaging
 
 def make_rbm_pipeline() -> Pipeline:
     rbm = BernoulliRBM(16, learning_rate=0.1, n_iter=100, random_state=0)
-    return make_pipeline(MinMaxScaler(), rbm, LogisticRegression(C=100))
+    return make_pipeline(MinMaxScaler(), rbm, LogisticRegression(alpha=0.01))
 
 
 def test_rbm_features_feed_a_classifier_in_a_pipeline() -> None:

@@ -19,6 +19,11 @@ from anabranch.utils.launch_info import local_rank
 from anabranch.utils.notices import Notice
 
 
+@pytest.fixture(autouse=True)
+def usable_cards(monkeypatch):
+    monkeypatch.setattr(gpus, "find_obstacle", lambda index=0: ("", ""))  # A CUDA build would ask the driver.
+
+
 def config(device: Device) -> Config:
     return replace(Config(), training=replace(Config().training, device=device))
 

@@ -6,7 +6,6 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -30,8 +29,6 @@ from anabranch.utils.files import path_exists
 from anabranch.utils.notices import notice
 from anabranch.utils.status import log_wrapped
 from anabranch.utils.tensorfile import deserialize_tensors
-
-M = TypeVar("M", bound=nn.Module)
 
 DBN_PREFIX = "dbn."  # of the tensor names in model.safetensors
 
@@ -186,7 +183,7 @@ def _count_classes(tensors: dict[str, Tensor]) -> int:
     return len(layers[max(layers)]) if layers else 0
 
 
-def _load_weights(module: M, prefix: str, tensors: dict[str, Tensor], folder: RunDirectory) -> M:
+def _load_weights[M: nn.Module](module: M, prefix: str, tensors: dict[str, Tensor], folder: RunDirectory) -> M:
     """Load the tensors under `prefix` into `module`, and return it frozen and in evaluation mode."""
     with _reporting_mismatch(folder.model, folder):
         load_state_tensors(

@@ -5,7 +5,6 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 from anabranch.backup.bucket import Bucket, is_repository
 from anabranch.backup.manifest import DamagedBackup, Manifest, Record, read_record
@@ -17,8 +16,6 @@ from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.notices import notice
 from anabranch.utils.platforms import delete_tree, rename, try_lock
 from anabranch.utils.status import announce
-
-T = TypeVar("T")
 
 DOWNLOAD_LOCK = ".download.lock"
 
@@ -69,7 +66,7 @@ def _probe(bucket: Bucket) -> StorageError | None:
     return None
 
 
-def use_newest(buckets: Sequence[Bucket], use: Callable[[Bucket, Manifest], T], step: int | None = None) -> T | None:
+def use_newest[T](buckets: Sequence[Bucket], use: Callable[[Bucket, Manifest], T], step: int | None = None) -> T | None:
     """Return what `use` makes of the newest intact backup in the `buckets`, or of that at `step`, or None.
 
     Raises:

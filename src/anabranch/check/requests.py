@@ -2,14 +2,12 @@
 
 from collections.abc import Callable, Generator, Sequence
 from enum import Enum, Flag, auto
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from anabranch.utils.shares import Parts
-
-T = TypeVar("T")
 
 
 class Noise(Enum):
@@ -89,7 +87,7 @@ class Outcome(NamedTuple):
         return torch.cat([each.sample for each in self.gradients])
 
 
-Steps: TypeAlias = Generator[Request, Outcome, T]
+type Steps[T] = Generator[Request, Outcome, T]
 """A generator that yields each step to take, and receives its outcome."""
 
 TakeStep = Callable[[Sequence[int], int, Request], Steps[Outcome]]

@@ -1,16 +1,13 @@
 """The options of `host` and `check`, which precede a command of the user."""
 
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
 
 from anabranch.cli.command_split import check_dashes, split_command
 from anabranch.errors import ANY_TOKEN_PREFIX, UsageError
 from anabranch.utils.command_options import ForeignOption, parse_plain_options
 
-T = TypeVar("T")
 
-
-def parse_launcher(
+def parse_launcher[T](
     kind: type[T], arguments: Sequence[str], usage: str, description: str, hints: Mapping[str, str] | None = None
 ) -> tuple[T, list[str]]:
     """Return the options of `kind` in the `arguments` of `host` or `check`, and the user's command.

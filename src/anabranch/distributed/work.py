@@ -8,7 +8,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from queue import SimpleQueue
 from types import FunctionType
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from torch import Tensor
 from torch._C._autograd import _profiler_enabled
@@ -41,10 +41,7 @@ def _noop() -> None:
     pass
 
 
-T = TypeVar("T")
-
-
-def skip_compile(cls: type[T]) -> type[T]:
+def skip_compile[T](cls: type[T]) -> type[T]:
     """Make torch.compile skip the methods of `cls` and everything that they call.
 
     `torch.compiler.disable` has the same effect, but it imports the whole compiler, which takes seconds.

@@ -191,7 +191,7 @@ class PartialResults(dict[str, T]):
         raise ResultPendingError(name)
 
 
-def collect_available(*builders: Callable[[], Sequence[T]]) -> list[T]:
+def collect_available[T](*builders: Callable[[], Sequence[T]]) -> list[T]:
     """Collect the result tables or figures that can already be built from the finished runs.
 
     Each builder is called and the results are concatenated. A builder that needs an unfinished run is skipped.

@@ -5,7 +5,7 @@ Numba takes 0.2 s to import, so `machine.py`, which needs it, is imported only o
 
 from collections.abc import Callable
 from functools import cached_property, update_wrapper
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -13,9 +13,6 @@ from torch import Tensor
 
 Array = np.ndarray[Any, Any]
 
-P = ParamSpec("P")
-R = TypeVar("R")
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 HELPERS: list[Callable[..., Any]] = []
 """Functions that kernels may call; each is compiled into its callers."""
@@ -37,7 +34,7 @@ class Memory:
         self.array: Array = (detached.view(torch.uint16) if detached.dtype == torch.bfloat16 else detached).numpy()
 
 
-class Kernel(Generic[P, R]):
+class Kernel[**P, R]:
     """A function that Numba compiles on its first call."""
 
     def __init__(self, function: Callable[P, R]) -> None:
@@ -57,7 +54,7 @@ class Kernel(Generic[P, R]):
         return make_dispatcher(self._function, HELPERS)
 
 
-def compiled(function: Callable[P, R]) -> Kernel[P, R]:
+def compiled[**P, R](function: Callable[P, R]) -> Kernel[P, R]:
     """Decorate `function` as a Numba kernel, which is compiled once per combination of types and cached on disk.
 
     The kernel releases the GIL. Division by zero gives infinity, as in NumPy, because a check would prevent
@@ -66,7 +63,7 @@ def compiled(function: Callable[P, R]) -> Kernel[P, R]:
     return Kernel(function)
 
 
-def kernel_helper(function: Function) -> Function:
+def kernel_helper[Function: Callable[..., Any]](function: Function) -> Function:
     """Register `function` as a helper that Numba kernels may call, and return it unchanged."""
     HELPERS.append(function)
     return function

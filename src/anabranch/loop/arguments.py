@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import wraps
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from torch import nn
 from torch.optim import SGD, Optimizer
@@ -46,12 +46,11 @@ DEFAULT_STRATEGY = DefaultStr("allreduce")
 LOOP_ARGUMENTS = ("steps", "scheduler", "out", "backup", "agree")
 TRAINING_NUMBER = "the number of this training in the program"
 """The entry of `agree` that tells the later jobs of a launched command from its first."""
-F = TypeVar("F", bound=Callable[..., Any])
 if TYPE_CHECKING:
     from anabranch.loop.plan import LoopPlan
 
 
-def explaining_wrong_call(function: F) -> F:
+def explaining_wrong_call[F: Callable[..., Any]](function: F) -> F:
     """Decorate `spread`, so that a wrong call in a hosted job is a `UsageError`, which is shown without a traceback."""
     signature = inspect.signature(function)
 

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from itertools import chain, islice, repeat
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 from torch.utils.data import DataLoader
@@ -23,7 +23,6 @@ from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
 from anabranch.utils.torch_compat import to_local
 
-T = TypeVar("T")
 _MAX_SPARE_PASSES = 10_000
 
 
@@ -40,7 +39,7 @@ class _Source:
     was_skipped: bool = False
 
 
-class PreparedLoader(Generic[T]):
+class PreparedLoader[T]:
     """A loader that yields one of the job's passes each time. Other attributes are those of the original loader.
 
     Create it with `Spread.prepare`.

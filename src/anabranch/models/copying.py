@@ -18,7 +18,7 @@ from anabranch.utils.torch_compat import iter_gradient_hooks
 T = TypeVar("T")
 
 
-def copy_module(module: nn.Module, companion: T, memo: dict[int, Any]) -> tuple[nn.Module, T]:
+def copy_module[T](module: nn.Module, companion: T, memo: dict[int, Any]) -> tuple[nn.Module, T]:
     """Copy `module` together with a `companion` that may refer to it, such as a loss. `memo` is that of `deepcopy`.
 
     A function that refers to a copied object is replaced by one that refers to its copy. Whatever else the function

@@ -5,7 +5,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import reduce
 from itertools import accumulate, pairwise
-from typing import TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -82,9 +81,6 @@ def _extent(tensor: Tensor) -> int:
     """Return the number of bytes of memory that `tensor` spans, including any gaps between its elements."""
     last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
     return (last + 1) * tensor.element_size()
-
-
-M = TypeVar("M", bound=nn.Module)
 
 
 def flat_parameters(module: nn.Module) -> Tensor:
@@ -338,7 +334,7 @@ def trained_parameters(module: nn.Module) -> list[nn.Parameter]:
     return [p for p in parameters if p.requires_grad] or parameters
 
 
-def build_uninitialized(factory: Callable[[], M]) -> M:
+def build_uninitialized[M: nn.Module](factory: Callable[[], M]) -> M:
     """Build a module with `factory` and allocate its parameters uninitialized, without drawing random numbers."""
     device = torch.empty(0).device  # `torch.get_default_device` does not see `default_modes`.
     with torch.device("meta"):

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -12,7 +12,6 @@ from anabranch.models.copying import copy_module
 from anabranch.types import Batch
 from anabranch.utils.torch_compat import TorchDispatchMode, get_parameter_table, tree_leaves, tree_map_only
 
-T = TypeVar("T")
 _MAX_REAL_VALUES = 2**24  # Larger masks and indices are not worth their memory.
 
 
@@ -48,7 +47,7 @@ def has_meta_weights(module: nn.Module) -> bool:
     return any(parameter.is_meta for parameter in module.parameters())
 
 
-def copy_to_meta(module: nn.Module, companion: T) -> tuple[nn.Module, T]:
+def copy_to_meta[T](module: nn.Module, companion: T) -> tuple[nn.Module, T]:
     """Copy `module` without the values of its weights, together with a `companion` that may refer to it."""
     memo: dict[int, Any] = {id(buffer): _drop_floats(buffer) for buffer in module.buffers()}
     for part in module.modules():  # `deepcopy` rejects computed attributes, such as the weight of `weight_norm`.

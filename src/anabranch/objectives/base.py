@@ -1,7 +1,7 @@
 """The `Objective` protocol, through which strategies access a model: flat weights and the gradient on a batch."""
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Generic, Literal, Protocol, TypeVar, cast
+from typing import Literal, Protocol, cast
 
 import torch
 from torch import Tensor, nn
@@ -319,10 +319,7 @@ class SeedableStream(RandomStream, Protocol):
         ...
 
 
-N = TypeVar("N", bound=SeedableStream)
-
-
-class FlatObjective(Objective, Generic[N]):
+class FlatObjective[N: SeedableStream](Objective):
     """Base class for objectives that train all parameters of `module` as one flat tensor and use a single RNG.
 
     The parameters are updated in place. The RNG is `noise`.

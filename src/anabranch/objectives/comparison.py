@@ -9,7 +9,7 @@ import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -17,8 +17,6 @@ from torch import Tensor, nn
 from anabranch.models.trial import evaluate_inner_modules, training_on_trial, without_compiling, without_noise
 from anabranch.seeding import private_generators
 from anabranch.utils.torch_compat import to_local
-
-B = TypeVar("B")
 
 COMPARED_SIZES = (4, 8, None, None)
 """The most examples in each of the microbatches that a caller should pass. A large model gets only the small ones."""
@@ -62,7 +60,7 @@ class Comparison(NamedTuple):
         )
 
 
-def compare_parts(
+def compare_parts[B](
     module: nn.Module,
     batches: Sequence[B],
     run_whole: Callable[[B], object],
@@ -206,7 +204,7 @@ class GradientSampler:
         return torch.cat(samples)
 
 
-class _Trial(Generic[B]):
+class _Trial[B]:
     """The passes through `module`, each of which returns a sample of its gradient."""
 
     def __init__(self, module: nn.Module, run_whole: Callable[[B], object]) -> None:

@@ -1,15 +1,13 @@
 """Creation of the torch optimizer that a `Rule` names."""
 
 import inspect
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from anabranch.optim.settings import RuleSettings
 from anabranch.utils.portable import is_portable
-
-OptimizerKind = TypeVar("OptimizerKind", bound=torch.optim.Optimizer)
 
 
 def make_named_optimizer(rule: RuleSettings, weights: Tensor) -> torch.optim.Optimizer:
@@ -36,7 +34,9 @@ def make_named_optimizer(rule: RuleSettings, weights: Tensor) -> torch.optim.Opt
             return _without_compile_wrappers(torch.optim.AdamW)([weights], weight_decay=decay, **adam_options, **common)
 
 
-def _without_compile_wrappers(optimizer_class: type[OptimizerKind]) -> type[OptimizerKind]:
+def _without_compile_wrappers[OptimizerKind: torch.optim.Optimizer](
+    optimizer_class: type[OptimizerKind],
+) -> type[OptimizerKind]:
     """Return a subclass of `optimizer_class` that avoids importing torch.compile, which takes about a second."""
     add_param_group, step = (
         inspect.unwrap(optimizer_class.add_param_group),

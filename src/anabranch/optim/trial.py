@@ -9,7 +9,7 @@ from functools import partial
 from itertools import product
 from numbers import Number
 from types import FunctionType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -19,8 +19,6 @@ from anabranch.optim.group_settings import Group
 from anabranch.seeding import private_generators
 from anabranch.utils.global_state import exclusive
 from anabranch.utils.torch_compat import hiding_steps_from_hooks
-
-T = TypeVar("T")
 
 _RATE = 1e-2
 _OF_SCHEDULERS = ("initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum", "swa_lr", "param_names")
@@ -42,7 +40,7 @@ class TrialSettings(NamedTuple):
     decay: float = 0.0
 
 
-def measure_on_trial(
+def measure_on_trial[T](
     optimizer: Optimizer, measure: Callable[[Callable[[TrialSettings], Trial]], T], kind: type | None = None
 ) -> T | None:
     """Return the result of `measure`, which gets a function that runs a trial, or None if no trial works.

@@ -26,7 +26,7 @@ from anabranch.optim.partition import divide_weights
 from anabranch.optim.rule import DEFAULT_RULE, Rule
 from anabranch.optim.stored import UserSettings, decode_state, encode_state, is_plain_value, join_class_names, pad_state
 from anabranch.utils.copy_on_write import get_writable_address
-from anabranch.utils.torch_compat import has_step_hooks
+from anabranch.utils.torch_compat import has_step_hooks, load_optimizer_state
 
 OptimizerBuilder = Callable[[Rule, Tensor, Shapes | None, NormFunction | None], FlatOptimizer]
 """A function with the arguments of `Rule.build`, including the rule, that creates the optimizer of a model."""
@@ -258,7 +258,7 @@ class TorchOptimizers(FlatOptimizer):
 
 def _load_state_dict(optimizer: Optimizer, saved: dict[str, Any]) -> None:
     """Load `saved` into `optimizer`, and undo torch's conversion of state tensors to the dtype of their parameter."""
-    optimizer.load_state_dict(saved)
+    load_optimizer_state(optimizer, saved)
     indices = [index for group in saved["param_groups"] for index in group["params"]]
     for index, parameter in zip(indices, _iter_parameters([optimizer]), strict=True):
         for name, value in saved["state"].get(index, {}).items():

@@ -804,7 +804,7 @@ class Membership:
             del self.log[: -self.max_log]
 
 
-def _try_within_memory(work: Callable[[], T]) -> T | None:
+def _try_within_memory[T](work: Callable[[], T]) -> T | None:
     """Return the result of `work`, or None if that runs out of memory."""
     try:
         return work()

@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
 import torch
 from torch import nn
@@ -138,7 +138,6 @@ _MODEL_OPTION = ImportOption("model", "function", "Use dbn:…, mlp:…, or a mo
 _meta_sizes: ContextVar[list[int] | None] = ContextVar("meta_sizes", default=None)
 _allocation: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar("allocation", default=nullcontext)
 _SMALL_MODEL_BYTES = 2**30
-T = TypeVar("T")
 
 
 @contextmanager
@@ -167,7 +166,7 @@ def is_building_on_meta() -> bool:
     return _meta_sizes.get() is not None
 
 
-def call_without_weights(function: Callable[[], T]) -> T:
+def call_without_weights[T](function: Callable[[], T]) -> T:
     """Call `function` with named models built on the meta device, and again with weights if a model needs them."""
     try:
         with building_on_meta() as sizes:

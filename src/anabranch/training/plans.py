@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 from anabranch.comm.base import Communicator
 from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE
@@ -20,11 +20,9 @@ from anabranch.training.supervise import Supervision
 FINE_TUNING, TRAINING = "fine-tuning", "training"  # task names, which are stored in checkpoints and summaries
 
 _LAYER_SEED_TAG = int.from_bytes(b"layers")
-Plan = TypeVar("Plan", Pretraining, Supervision)
-C = TypeVar("C", bound=Communicator)
 
 
-def split_phase_ranks(comm: C, workers: int, servers: int) -> C | None:
+def split_phase_ranks[C: Communicator](comm: C, workers: int, servers: int) -> C | None:
     """Create a communicator for the ranks that take part in training or fine-tuning. Collective.
 
     These are the first `servers + workers` ranks of `comm`. The other ranks get None.
@@ -34,7 +32,7 @@ def split_phase_ranks(comm: C, workers: int, servers: int) -> C | None:
 
 
 @dataclass(frozen=True)
-class Phase(Generic[Plan]):
+class Phase[Plan: (Pretraining, Supervision)]:
     """One training phase of a run: pretraining, supervised training or fine-tuning.
 
     Attributes:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from anabranch.backup import find_backups
 from anabranch.data import SOURCES
@@ -29,8 +29,6 @@ from anabranch.utils.fields import DefaultFloat, DefaultInt, DefaultStr
 from anabranch.utils.files import path_exists
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
-
-C = TypeVar("C", bound=Config)
 
 _RESOLVED_AT_START = ("dtype", "matmul", "server")  # a run stores the value that "auto" was resolved to
 _DATA_PATHS = ("data", "test_data")
@@ -56,7 +54,7 @@ def relocate_backups(stored: Config, directory: RunDirectory) -> Config:
     return stored.with_options(backup=find_backups(stored.run.backup, stored.parallel.site, directory.path))
 
 
-def inherit_settings(config: C, stored: Config | Mapping[str, Any], names: Iterable[str]) -> C:
+def inherit_settings[C: Config](config: C, stored: Config | Mapping[str, Any], names: Iterable[str]) -> C:
     """Return `config` with unset or "auto" options taken from `stored`, the config of the run being resumed.
 
     Only the options in `names` are copied. Choosing again could give a different value, because timings vary and

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
@@ -29,9 +29,6 @@ from anabranch.training.config.schema import Config
 from anabranch.training.plans import Phase
 from anabranch.training.pretrain import Pretraining
 from anabranch.training.supervise import Supervision
-
-C = TypeVar("C", bound=Communicator)
-T = TypeVar("T")
 
 
 def _do_nothing(_comm: Communicator, _model: nn.Module, _network: nn.Module | None, _summary: object) -> None:
@@ -213,7 +210,7 @@ class ResolvedRun:
         )
 
 
-def get_surviving_ranks(run: ResolvedRun, comm: C, servers: int) -> C:
+def get_surviving_ranks[C: Communicator](run: ResolvedRun, comm: C, servers: int) -> C:
     """Return a communicator that excludes the failed ranks of a parameter server run. Collective.
 
     Without parameter servers, `comm` itself is returned. The first `servers` ranks of `comm` are servers. `PeerLost` is
@@ -234,7 +231,9 @@ def count_surviving_servers(run: ResolvedRun, alive: Communicator, comm: Communi
     return int(count)
 
 
-def run_on_leader(run: ResolvedRun, comm: Communicator, take_over: Callable[[], None], fn: Callable[[], T]) -> T | None:
+def run_on_leader[T](
+    run: ResolvedRun, comm: Communicator, take_over: Callable[[], None], fn: Callable[[], T]
+) -> T | None:
     """Call `fn` on the lead rank only, and return its result there and None on the other ranks.
 
     The lead rank is rank 0, or its successor if rank 0 has failed. With replicated servers rank 0 may have failed. The

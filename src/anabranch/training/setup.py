@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar, cast
+from typing import cast
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, broadcast_text
@@ -25,10 +25,8 @@ from anabranch.utils.launch import report_run_directory
 from anabranch.utils.signals import format_stop_advice
 from anabranch.utils.status import logger
 
-Folder = TypeVar("Folder", bound=RunDirectory | None)
 
-
-def set_up(
+def set_up[Folder: RunDirectory | None](
     config: Config,
     comm: Communicator | None,
     resolve_run: Callable[[Config], ResolvedRun] | Joiner,

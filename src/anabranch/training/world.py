@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -45,8 +45,6 @@ SHARED_MEMORY_FEATURES = frozenset(
 SERVER_REQUIRED = ProbeResult(False, "the strategy or one of its options requires a server")
 
 _FILE_VISIBILITY_TIMEOUT = 10.0  # how long to wait for a network file system to show a new file
-
-R = TypeVar("R")
 
 
 def resolve_backend(config: Config) -> Config:
@@ -240,7 +238,7 @@ def _format_option_value(value: Any) -> str:
     return f"unset (default {value:g})" if isinstance(value, DefaultFloat) else str(value)
 
 
-def run_and_sync_errors(comm: Communicator, fn: Callable[[], R], expected_error: type[Exception] = Exception) -> R:
+def run_and_sync_errors[R](comm: Communicator, fn: Callable[[], R], expected_error: type[Exception] = Exception) -> R:
     """Call `fn` on every rank and return its local result. If it raises on any rank, raise on all ranks. Collective.
 
     Only exceptions of type `expected_error` are propagated. The lowest rank that failed re-raises its own exception.

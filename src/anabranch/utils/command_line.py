@@ -9,7 +9,7 @@ import inspect
 from collections.abc import Iterator, Sequence
 from functools import lru_cache, reduce
 from itertools import pairwise
-from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 import tyro
 
@@ -24,15 +24,13 @@ from anabranch.utils.command_options import ArgumentError as ArgumentError  # Pi
 from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.type_hints import split_type
 
-T = TypeVar("T")
-
 NOT_NEGATABLE: Any = getattr(tyro.conf, "FlagCreatePairsOff", "not negatable")
 """The annotation of a switch without the form --no-NAME. tyro 0.8 lacks its own, but `check_arguments` enforces it."""
 
 _NO_SETTINGS: Any = tyro.conf.arg()
 
 
-def parse_options(
+def parse_options[T](
     kind: type[T],
     arguments: Sequence[str],
     command: str,

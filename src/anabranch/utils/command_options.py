@@ -9,14 +9,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from itertools import pairwise
-from typing import Any, NamedTuple, TypeVar, get_origin, get_type_hints
+from typing import Any, NamedTuple, get_origin, get_type_hints
 
 from anabranch.errors import UsageError, find_closest_name
 from anabranch.utils.files import check_local_path
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.type_hints import split_type
-
-T = TypeVar("T")
 
 SWITCH_VALUES = ("True", "False", "None")
 _SYNONYMS = {
@@ -160,7 +158,7 @@ def plain_option(metavar: str, default: Any = None) -> Any:
     return dataclasses.field(default=default, metadata={"metavar": metavar})
 
 
-def parse_plain_options(
+def parse_plain_options[T](
     kind: type[T], arguments: Sequence[str], command: str, description: str, hints: Mapping[str, str] | None = None
 ) -> T:
     """Do what `parse_options` does for a dataclass of texts, integers and switches, none of which is positional.

@@ -4,18 +4,16 @@ import threading
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from anabranch.utils.platforms import call_after_fork
-
-T = TypeVar("T")
 
 _lock = threading.RLock()  # one for all kinds of state, because their blocks nest in both orders
 _open: defaultdict[type, list[AbstractContextManager[Any]]] = defaultdict(list)
 
 
 @contextmanager
-def exclusive(change: AbstractContextManager[T]) -> Iterator[T]:
+def exclusive[T](change: AbstractContextManager[T]) -> Iterator[T]:
     """Enter the context manager `change` under a lock, so that only one thread at a time alters global state.
 
     Use this function for context managers that alter and restore process-wide state.

@@ -22,12 +22,11 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, TypeVar
+from typing import IO, TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from multiprocessing.context import ForkServerContext, SpawnContext
 
-T = TypeVar("T")
 
 IS_LINUX, IS_WINDOWS = sys.platform == "linux", sys.platform == "win32"
 
@@ -210,7 +209,7 @@ def delete_tree(path: Path, *, ignore_errors: bool = False) -> None:
         shutil.rmtree(path, ignore_errors=True)
 
 
-def _retry_while_busy(action: Callable[[], T]) -> T:
+def _retry_while_busy[T](action: Callable[[], T]) -> T:
     """Call `action`, and repeat it for a few seconds if Windows refuses because a reader or virus scanner is active."""
     for pause in _BUSY_FILE_PAUSES if IS_WINDOWS else ():
         with suppress(PermissionError):

@@ -9,7 +9,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import TypeVar
 
 from anabranch.errors import spell_options
 from anabranch.utils.formatting import COLUMNS, escape_unprintable, wrap_lines
@@ -103,12 +102,10 @@ def logging_after(seconds: float, get_message: Callable[[], str | None]) -> Iter
         timer.cancel()
 
 
-T = TypeVar("T")
-
 _BAR_DELAY = 2.0  # seconds before a progress bar appears
 
 
-def with_progress(items: Iterable[T], total: int, description: str) -> Iterator[T]:
+def with_progress[T](items: Iterable[T], total: int, description: str) -> Iterator[T]:
     """Yield `items`, and show a progress bar labeled `description` if iterating takes more than two seconds."""
     from tqdm import tqdm  # imported lazily, because it is slow to import and rarely needed
 

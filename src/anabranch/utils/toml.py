@@ -9,14 +9,12 @@ import tomllib
 import unicodedata
 from pathlib import Path
 from types import UnionType
-from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 from anabranch.errors import UsageError, unknown_name
 from anabranch.utils.decoding import detect_encoding
 from anabranch.utils.formatting import capitalize_first
 from anabranch.utils.type_hints import split_type
-
-T = TypeVar("T")
 
 
 def read_tables(path: Path, description: str) -> dict[str, Any]:
@@ -65,7 +63,7 @@ class _Location:
         return dataclasses.replace(self, path=f"{self.path}.{name}" if self.path else name)
 
 
-def load_dataclass(kind: type[T], table: dict[str, Any], source: str, remedy: str = "add it") -> T:
+def load_dataclass[T](kind: type[T], table: dict[str, Any], source: str, remedy: str = "add it") -> T:
     """Create an instance of the dataclass `kind` from the parsed TOML dict `table`.
 
     Nested tables, lists and integers are converted to the types of the fields.
@@ -77,7 +75,7 @@ def load_dataclass(kind: type[T], table: dict[str, Any], source: str, remedy: st
     return instance
 
 
-def update_dataclass(base: T, table: object, source: str, name: str) -> T:
+def update_dataclass[T](base: T, table: object, source: str, name: str) -> T:
     """Return a copy of the dataclass `base` with fields overridden by the parsed TOML section `table`.
 
     `base` must be flat. The values are type-checked but not converted. Errors name the section `name` and the file

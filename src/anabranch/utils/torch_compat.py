@@ -12,7 +12,7 @@ import re
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -283,7 +283,7 @@ def is_compiler_wrapper(function: object) -> bool:
 def get_uncompiled(module: nn.Module) -> nn.Module | None:
     """Return the module that `torch.compile` has wrapped in `module`, or None. The wrapper has no public way back."""
     children = module._modules  # Those of a scripted module have no method `get`.
-    return children["_orig_mod"] if "_orig_mod" in children else None  # noqa: SIM401
+    return children["_orig_mod"] if "_orig_mod" in children else None
 
 
 def remove_wrapper_names(name: str) -> str:
@@ -391,3 +391,9 @@ def copy_whole(target: Any, values: Tensor) -> None:
 
         values = distribute_tensor(values, target.device_mesh, target.placements, src_data_rank=None)
     to_local(target).detach().copy_(to_local(values))
+
+
+def load_optimizer_state(optimizer: Optimizer, state: dict[str, Any]) -> None:
+    """Load `state` into `optimizer` in the dtypes of its parameters, which newer releases of torch want to be told."""
+    with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)(False):
+        optimizer.load_state_dict(state)

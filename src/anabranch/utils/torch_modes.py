@@ -6,15 +6,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import wraps
 from types import FrameType
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import torch
 from torch.overrides import TorchFunctionMode
 
 from anabranch.utils.torch_compat import is_factory
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 @contextmanager
@@ -35,7 +32,7 @@ def default_modes(device: str = "cpu") -> Iterator[None]:
         yield
 
 
-def with_default_modes(function: Callable[P, R]) -> Callable[P, R]:
+def with_default_modes[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Decorate `function` to run with torch's default device, grad mode, inference mode and autocast reset.
 
     See `default_modes`.

@@ -70,7 +70,7 @@ def test_all_checks_pass_on_healthy_machine() -> None:
             "Python",
             "problem",
             "3.10.2",
-            "3.11",
+            "3.14",
         ),
         (
             replace(HEALTHY, installation=replace(INSTALLATION, packages=PACKAGES | {"scipy": None})),

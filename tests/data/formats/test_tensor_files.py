@@ -31,11 +31,8 @@ Y = torch.tensor([0, 1, 2, 1])
         [(x, int(y)) for x, y in zip(X, Y, strict=True)],
     ],
 )
-@pytest.mark.parametrize("zipped", [True, False])
-def test_dicts_tuples_lists_and_tensor_datasets_are_read_from_pt_files(
-    tmp_path: Path, content: Any, zipped: bool
-) -> None:
-    torch.save(content, tmp_path / "a.pt", _use_new_zipfile_serialization=zipped)
+def test_dicts_tuples_lists_and_tensor_datasets_are_read_from_pt_files(tmp_path: Path, content: Any) -> None:
+    torch.save(content, tmp_path / "a.pt")
     loaded = read_torch(tmp_path / "a.pt")
     assert loaded.x.tolist() == X.tolist()
     assert loaded.y is not None
@@ -141,3 +138,9 @@ def test_missing_or_corrupt_tensor_file_raises(tmp_path: Path, read: Any, suffix
         path.write_bytes(content)
         with pytest.raises(DataError, match=rf"^{re.escape(str(path))} is corrupt.*again\.$"):
             read(path)
+
+
+def test_format_that_torch_cannot_load_safely_is_refused_with_its_remedy(tmp_path):
+    torch.save((X, Y), tmp_path / "a.pt", _use_new_zipfile_serialization=False)
+    with pytest.raises(DataError, match="save it again with torch"):
+        read_torch(tmp_path / "a.pt")

@@ -129,7 +129,7 @@ def test_a_stored_run_predicts_the_mean_of_a_logarithmic_target(tmp_path):
     predicted = anabranch.Predictor.load(out).predict(frame)
     assert np.array_equal(predicted, trained.predict(frame))
     assert predicted.sum() / frame["y"].sum() == pytest.approx(1, abs=0.15)
-    assert json.loads((out / "data.json").read_text())["format"] == 11
+    assert json.loads((out / "data.json").read_text())["format"] == 12
 
 
 def test_categories_of_a_large_table_stay_codes_and_give_the_same_batches(tmp_path, monkeypatch):

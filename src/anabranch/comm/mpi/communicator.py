@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import wraps
 from itertools import accumulate
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import Concatenate
 
 import torch
 from torch import Tensor
@@ -95,11 +95,7 @@ def _split_for_mpi(x: Tensor) -> Sequence[Tensor]:
     return [x] if x.nbytes <= MAX_BYTES else torch.split(x.view(-1), MAX_BYTES // x.itemsize)
 
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
-
-def _translate_errors(
+def _translate_errors[**P, R](
     method: Callable[Concatenate["MpiCommunicator", P], R],
 ) -> Callable[Concatenate["MpiCommunicator", P], R]:
     """Wrap `method` so that MPI exceptions become Anabranch errors and its duration counts as waiting time."""

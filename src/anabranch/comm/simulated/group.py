@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from functools import cached_property
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 
@@ -12,9 +12,6 @@ from anabranch.comm.layout import Shape, get_shape
 from anabranch.comm.reduce import HALF
 from anabranch.comm.simulated.scheduler import RankCoroutine, Scheduler, format_ranks
 from anabranch.errors import CommunicationError, PeerLost
-
-P = TypeVar("P")
-R = TypeVar("R")
 
 
 class Group:
@@ -120,7 +117,7 @@ class SurvivorCollective(Collective):
         return len(self.payloads) >= self.group.size - len(self.group.failed_ranks() - self.payloads.keys())
 
 
-def run_collective(
+def run_collective[P, R](
     group: Group, rank: int, call: Call, number: int, payload: P, combine: Callable[[list[P]], R], size: int = 0
 ) -> R:
     """Join a simulated collective with this rank's `payload`, wait for all ranks, and return the result.
@@ -144,7 +141,9 @@ def run_collective(
     return result
 
 
-def run_survivor_collective(group: Group, rank: int, call: Call, number: int, combine: Callable[[list[int]], R]) -> R:
+def run_survivor_collective[R](
+    group: Group, rank: int, call: Call, number: int, combine: Callable[[list[int]], R]
+) -> R:
     """Run a simulated collective among the surviving ranks, and return `combine(surviving_ranks)`.
 
     A rank that fails in the meantime is no longer waited for.
@@ -224,7 +223,7 @@ def _wait(collective: Collective, coroutine: RankCoroutine) -> None:
             collective.group.record_sent(coroutine.rank, collective.cost.sent)
 
 
-def _finish(collective: Collective, kind: str, combine: Callable[[list[Any]], R]) -> None:
+def _finish[R](collective: Collective, kind: str, combine: Callable[[list[Any]], R]) -> None:
     group = collective.group
     del group.collectives[kind, collective.number]
     arrived = sorted(collective.payloads)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import wraps
-from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Concatenate
 from weakref import WeakSet
 
 import torch
@@ -92,9 +92,6 @@ class LocalWindow:
         return self.local[start : start + x.numel()]
 
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 SINGLE_RANK_FEATURES = frozenset({Feature.ANY_SOURCE, Feature.WINDOW, Feature.SHARED})
 MULTI_NODE_FEATURES = frozenset({Feature.ANY_SOURCE})
 
@@ -126,7 +123,7 @@ class _ProcessState:
     communicators: WeakSet["TorchCommunicator"] = field(default_factory=WeakSet)
 
 
-def _translate_errors(
+def _translate_errors[**P, R](
     method: Callable[Concatenate["TorchCommunicator", P], R],
 ) -> Callable[Concatenate["TorchCommunicator", P], R]:
     """Wrap `method` so that Gloo exceptions become Anabranch errors and its duration counts as waiting time."""

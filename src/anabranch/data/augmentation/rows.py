@@ -6,7 +6,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import islice
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -216,11 +215,9 @@ class AugmentedExamples:
         return down * np.float32(self.ranges.elastic), np.ascontiguousarray(across.T)
 
 
-ItemT = TypeVar("ItemT")
-ResultT = TypeVar("ResultT")
-
-
-def prefetch_map(make: Callable[[ItemT], ResultT], items: Iterable[ItemT], depth: int = 2) -> Iterator[ResultT]:
+def prefetch_map[ItemT, ResultT](
+    make: Callable[[ItemT], ResultT], items: Iterable[ItemT], depth: int = 2
+) -> Iterator[ResultT]:
     """Yield `make(item)` for each item in order, computing up to `depth` results in advance in a background thread.
 
     This helps if `make` is slow and releases the GIL. An exception in `make` is raised when its result is due. The

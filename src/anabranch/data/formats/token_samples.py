@@ -4,14 +4,11 @@ import math
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 
 from anabranch.data.tables.text import translate_read_errors
 from anabranch.data.tensors import Array
-
-T = TypeVar("T")
 
 FULL_SAMPLE = 16
 """The number of blocks on which a decision rests."""
@@ -24,7 +21,7 @@ _LEAST_TEXT_BYTES = 64
 _ZERO_RUN = 256  # No text repeats one token that often.
 
 
-def pick_evenly(items: Sequence[T], count: int) -> list[T]:
+def pick_evenly[T](items: Sequence[T], count: int) -> list[T]:
     """Return up to `count` evenly spaced `items`, with the first and the last."""
     count = min(count, len(items))
     return [items[number * (len(items) - 1) // max(1, count - 1)] for number in range(count)]

@@ -4,7 +4,6 @@ import math
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import combinations
-from typing import TypeVar
 
 import numpy as np
 from scipy import special
@@ -15,8 +14,6 @@ from anabranch.training.measure import ERROR, LOSS, Measure
 
 CONFIDENCE = 0.95
 _MAX_SEEDS = 50  # A difference that needs more seeds is too small to matter.
-
-Name = TypeVar("Name", bound=Hashable)
 
 
 @dataclass(frozen=True)
@@ -86,7 +83,7 @@ def paired_ratio(first: Sequence[float], second: Sequence[float], min_std: float
     return confidence_interval([math.log(a / b) for a, b in zip(first, second, strict=True)], min_std)
 
 
-def find_significant(intervals: Mapping[Name, Interval]) -> set[Name]:
+def find_significant[Name: Hashable](intervals: Mapping[Name, Interval]) -> set[Name]:
     """Return the keys whose means differ significantly from 0, at a family-wise error rate of 5% (Holm's method)."""
     significant = set[Name]()
     for name, value in sorted(intervals.items(), key=lambda item: item[1].p_value):

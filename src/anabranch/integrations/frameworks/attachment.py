@@ -35,6 +35,7 @@ from anabranch.utils.files import make_folder
 from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.notices import notice
 from anabranch.utils.tensorfile import iter_file_bytes, write_tensors
+from anabranch.utils.torch_compat import load_optimizer_state
 
 FORMAT = 5
 """The format version of a rank's state, which is the content of a safetensors file.
@@ -475,7 +476,7 @@ class Attachment:
         for number, index, key, value in decode_state(nested) if nested else ():
             entries[int(number)][int(index)][key] = value
         for optimizer, values in zip(self._optimizers, entries, strict=False):
-            optimizer.load_state_dict(optimizer.state_dict() | {"state": values})
+            load_optimizer_state(optimizer, optimizer.state_dict() | {"state": values})
         for optimizer in self._optimizers:
             has_newly_loaded_state(optimizer)  # `spread` need not report a restart
         if self._scaler and header["scaler"]:

@@ -21,7 +21,7 @@ from anabranch.seeding import global_generators
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
-from anabranch.utils.torch_compat import is_dtensor, to_local
+from anabranch.utils.torch_compat import is_dtensor, load_optimizer_state, to_local
 
 SAVE_SECONDS = 60.0
 _TRAINING_PER_PAUSE = 30  # Neither checkpoints nor the checks for them take more than this part of the time.
@@ -275,4 +275,4 @@ def load_optimizer(optimizer: Optimizer, state: Mapping[str, Any]) -> None:
         index: {key: shard_like(parameters[index], x) for key, x in values.items()}
         for index, values in state["state"].items()
     }
-    optimizer.load_state_dict({**state, "state": entries})
+    load_optimizer_state(optimizer, {**state, "state": entries})

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from time import perf_counter
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -255,8 +254,6 @@ def measure_contention(comm: Communicator, shape: Shape, precision: Precision, s
     return Contention(4 * shape.load.parameters, float(times[0]), float(times[1]), float(lockstep))
 
 
-T = TypeVar("T")
-
 TAG = 77  # Tag of the messages that wake up sleeping ranks.
 MAX_SLEEP_SECONDS = 3600.0  # Maximum seconds that a rank sleeps.
 
@@ -280,7 +277,7 @@ class SingleRankCommunicator(Counting):
         """Do nothing, because the group has no other ranks."""
 
 
-def run_while_others_sleep(comm: Communicator, workers: Sequence[int], work: Callable[[], T]) -> T | None:
+def run_while_others_sleep[T](comm: Communicator, workers: Sequence[int], work: Callable[[], T]) -> T | None:
     """Call `work` only on the ranks in `workers`, and let all other ranks sleep until it is done.
 
     Return the result of `work`, or None on a sleeping rank.

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from time import monotonic
-from typing import TypeVar
 
 from anabranch.comm.base import Communicator
 from anabranch.errors import AnabranchError
@@ -44,8 +43,6 @@ from anabranch.utils.files import write_json
 from anabranch.utils.platforms import get_affinity
 from anabranch.utils.status import logger
 from anabranch.utils.toml import dump_dataclass, load_dataclass
-
-K = TypeVar("K")
 
 
 @dataclass(frozen=True)
@@ -116,7 +113,7 @@ def combine_rounds(
     )
 
 
-def average_rounds(rounds: Iterable[Iterable[tuple[K, float]]]) -> list[tuple[K, float]]:
+def average_rounds[K](rounds: Iterable[Iterable[tuple[K, float]]]) -> list[tuple[K, float]]:
     """Average each benchmark's time over several repetitions (`rounds`).
 
     Each round is a sequence of (key, seconds) pairs. The result has one such pair per key.

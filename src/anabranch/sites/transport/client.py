@@ -4,7 +4,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import Any, Concatenate, ParamSpec
+from typing import Any, Concatenate
 
 from anabranch.errors import UsageError
 from anabranch.sites.log.debug import enable_if_requested, trace, trace_job
@@ -23,8 +23,6 @@ from anabranch.sites.log.heartbeats import (
 from anabranch.sites.log.job import Job, get_site, get_size
 from anabranch.sites.system import System, Workers
 
-P = ParamSpec("P")
-
 IDLE_SECONDS = 0.5
 """The longest time for which a client does not ask the coordinator."""
 
@@ -32,7 +30,7 @@ _REPOST_SECONDS = 2.0  # An event can be lost with a connection.
 _BEATS_PER_TIMEOUT = 25
 
 
-def _takes_arguments_of(
+def _takes_arguments_of[**P](
     _: Callable[P, object],
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
     """Return a decorator by which the type checker checks a method's keyword arguments against another signature."""

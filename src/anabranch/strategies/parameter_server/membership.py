@@ -3,7 +3,7 @@
 import json
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -20,8 +20,6 @@ from anabranch.strategies.runtime.task import Task
 
 SNAPSHOT = "copies."
 """The key prefix under which checkpoints store the servers' optimizer state."""
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -82,7 +80,7 @@ def rendezvous(task: Task, alive: Communicator, original_rank: int, plan: Plan) 
     return Membership(alive, numbers, original_ranks, tracker_state, snapshot, replica_group, unsent)
 
 
-def run_on_first_survivor(comm: Communicator, fn: Callable[[], T]) -> T | None:
+def run_on_first_survivor[T](comm: Communicator, fn: Callable[[], T]) -> T | None:
     """Call `fn` on the first surviving rank of `comm`, and return its result there and None elsewhere.
 
     This is a collective call.
@@ -99,7 +97,7 @@ def run_on_first_survivor(comm: Communicator, fn: Callable[[], T]) -> T | None:
     return results[0] if results else None
 
 
-def run_on_survivors(comm: Communicator, fn: Callable[[Communicator], T]) -> T:
+def run_on_survivors[T](comm: Communicator, fn: Callable[[Communicator], T]) -> T:
     """Call `fn` on all surviving ranks of `comm`, retrying until no rank fails during the call.
 
     This is a collective call.

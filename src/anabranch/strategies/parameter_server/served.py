@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -38,13 +38,11 @@ from anabranch.strategies.parameter_server.update import ShardStore
 from anabranch.strategies.runtime.task import Task
 from anabranch.types import Step
 
-C = TypeVar("C", bound=Communicator)
-
 Histogram = list[tuple[int, int]]
 """Pairs of a staleness and the number of pushes that had it."""
 
 
-def get_surviving_comm(comm: C, servers: int, *, replicated: bool = False) -> C:
+def get_surviving_comm[C: Communicator](comm: C, servers: int, *, replicated: bool = False) -> C:
     """Return a communicator of the ranks that have not failed, in their original order.
 
     If the backend cannot survive failures, `comm` itself is returned. This is a collective call.

@@ -7,7 +7,7 @@ shards without replication, and `replicated.server.ReplicatedServer` serves shar
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -119,13 +119,11 @@ class WaitingWorkers:
         return [rank for rank, (epoch, _) in self._since.items() if status.stop or status.epoch > epoch]
 
 
-HeaderT = TypeVar("HeaderT", bound=RequestHeader)
-
 PushReports = Iterator[tuple[int, float]]
 """The number of examples and the summed loss of each applied push that contains examples."""
 
 
-class RequestHandler(ABC, Generic[HeaderT]):
+class RequestHandler[HeaderT: RequestHeader](ABC):
     """The base class of parameter servers, whose loop receives and answers the workers' requests.
 
     A subclass stores the shards, talks to the other servers and handles failures.

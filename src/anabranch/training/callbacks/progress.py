@@ -5,7 +5,6 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from statistics import median
-from typing import TypeVar
 
 from rich.console import Console, RenderableType
 from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeRemainingColumn
@@ -59,10 +58,8 @@ NOTEBOOK_SECONDS = 0.5  # minimum time between two updates of the progress line 
 FIRST_SECONDS = 2.0  # delay before the first line, so that short jobs print nothing
 _SHORT_SPLITS = {"test": "test", "validation": "val"}
 
-T = TypeVar("T")
 
-
-def log_progress(
+def log_progress[T](
     items: Iterable[T], total: int, description: str, size: Callable[[T], int] = lambda _: 1
 ) -> Iterator[T]:
     """Yield `items`, and periodically log how many of `total` are done and the estimated time remaining.

@@ -10,7 +10,7 @@ from functools import reduce
 from itertools import pairwise
 from operator import or_
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar, get_type_hints
+from typing import Annotated, Any, Literal, get_type_hints
 
 import tyro
 
@@ -128,8 +128,6 @@ class SimulateArguments(ClusterArguments):
     Default: the largest run with at most 64 workers."""
 
 
-A = TypeVar("A", bound=Arguments)
-
 _COLUMN_OPTIONS = ("--ignore", "--categorical", "--numeric")
 _FLAG_HINTS = {
     **dict.fromkeys(
@@ -159,7 +157,7 @@ TRAINING_FLAGS = _RESERVED_FLAGS - {*get_type_hints(StrategyOptions)}
 _INHERITED_WITH_WEIGHTS = ("model", "activation", "tokenizer")
 
 
-def parse(
+def parse[A: Arguments](
     arguments: Sequence[str],
     command: str,
     description: str,
@@ -291,7 +289,7 @@ def _make_group(flags: Mapping[str, CustomField]) -> type:
     return dataclasses.make_dataclass("Custom", [_declare_flag(*item) for item in flags.items()], frozen=True)
 
 
-def _add_custom_flags(kind: type[A], flags: Mapping[str, CustomField]) -> type[A]:
+def _add_custom_flags[A: Arguments](kind: type[A], flags: Mapping[str, CustomField]) -> type[A]:
     """Return a subclass of `kind` whose additional group `strategy_options` has a field for each of the `flags`."""
     group = _make_group(flags)
     member = (CUSTOM_TABLE, Annotated[group, tyro.conf.OmitArgPrefixes], dataclasses.field(default_factory=group))

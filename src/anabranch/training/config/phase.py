@@ -26,7 +26,6 @@ from anabranch.utils.plain_values import to_plain
 _MOMENTUM, _EARLY_MOMENTUM = 0.9, 0.5  # Hinton's guide, section 9
 
 Table = TypeVar("Table", TrainingOptions, FineTuningOptions)
-N = TypeVar("N", int, float)
 
 
 @dataclass(frozen=True)
@@ -186,7 +185,7 @@ def _resolve_early_momentum(early_momentum: float | None, momentum: float) -> fl
     return min(_EARLY_MOMENTUM, momentum) if early_momentum is None else early_momentum
 
 
-def _require_resolved(value: N | None) -> N:
+def _require_resolved[N: (int, float)](value: N | None) -> N:
     if value is None:
         raise ValueError(
             "A training phase option is still None, because the default batch size or momentum has not been filled "

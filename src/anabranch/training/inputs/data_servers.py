@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Self, TypeVar
+from typing import Self
 
 import torch
 from torch import Tensor
@@ -152,9 +152,6 @@ class PrefetchedRows(WrappedRows):
         return self.prefetcher.batches(self.rows, self.epoch, indices, dtype)
 
 
-R = TypeVar("R")
-
-
 def make_training_rows(run: ResolvedRun, *, is_pretraining: bool = False) -> Rows:
     """Return the run's training examples, set up to be augmented differently in each epoch.
 
@@ -174,7 +171,7 @@ def with_prefetching(rows: Rows, prefetcher: Prefetcher | None) -> Rows:
     return PrefetchedRows(rows, prefetcher) if prefetcher else rows
 
 
-def run_with_data_servers(
+def run_with_data_servers[R](
     comm: Communicator,
     run: ResolvedRun,
     rows: Callable[[Communicator], Rows],

@@ -184,17 +184,18 @@ def _list_variables(file: IO[bytes]) -> tuple[list[tuple[str, tuple[int, ...], s
     """
     import scipy.io  # slow to import, and only this format needs it
 
+    objects = dict[str, StoredArray]()
     try:
-        variables, objects = scipy.io.whosmat(file), dict[str, StoredArray]()
+        variables = scipy.io.whosmat(file)
     except TypeError:
         file.seek(0)
-        streams = scipy.io.matlab.varmats_from_mat(file)
-        variables = [variable for name, stream in streams if name != "None" for variable in scipy.io.whosmat(stream)]
-        records = [
-            record for name, stream in streams if name == "None" for record in scipy.io.loadmat(stream)[name].flat
-        ]
-        names = [(record["s0"].decode(), record["s2"].decode()) for record in records]
-        objects = {name: matlab_object_placeholder(name, kind) for name, kind in names}
+        variables = []
+        for name, stream in scipy.io.matlab.varmats_from_mat(file):
+            try:
+                variables += scipy.io.whosmat(stream)
+            except TypeError:
+                [record] = scipy.io.loadmat(stream, spmatrix=False)[name].flat
+                objects[name] = matlab_object_placeholder(name, record["_Class"])
     return [variable for variable in variables if not variable[0].startswith("__") and 0 not in variable[1]], objects
 
 
@@ -207,7 +208,7 @@ def _wrap_variable(path: Path, name: str, shape: tuple[int, ...], matlab_class: 
 def _load(path: Path, name: str) -> Any:
     import scipy.io
 
-    return scipy.io.loadmat(path, variable_names=[name])[name]
+    return scipy.io.loadmat(path, variable_names=[name], spmatrix=False)[name]
 
 
 def _to_array(value: Any) -> Array:
