@@ -31,7 +31,7 @@ def test_layer_that_device_map_has_offloaded_is_refused_with_a_remedy():
     [
         ((6, 1), "sm_75 sm_120 compute_120", "cu126"),
         ((8, 9), "sm_75 sm_86", ""),
-        ((12, 0), "sm_50 sm_90a", "cu130"),
+        ((12, 0), "sm_50 sm_90a", "cu132"),
         ((12, 0), "sm_90 compute_90", ""),
     ],
 )

@@ -16,7 +16,6 @@ from anabranch.utils.notices import Notice
 
 MODEL = "transformer:layers=2,hidden=16,heads=2,vocabulary=256,sequence_length=8"
 TEXT = np.frombuffer(" ".join(f"{n} times {n} is {n**2}." for n in range(150)).encode(), np.uint8)
-needs_torch_muon = pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="needs torch 2.9")
 
 
 def fit(**options):
@@ -51,14 +50,12 @@ def train_with_ours(decay):
     return flatten(fit(strategy="averaging --beta2 0.9", optimizer="muon", **options).model)
 
 
-@needs_torch_muon
 @pytest.mark.slow
 def test_weights_equal_those_of_torch_in_its_precision(monkeypatch):
     monkeypatch.setattr(muon, "_choose_dtype", lambda _: torch.bfloat16)
     assert torch.equal(train_with_ours("all"), train_with_torch("all"))
 
 
-@needs_torch_muon
 @pytest.mark.slow
 @pytest.mark.parametrize("decay", ["all", "weights"])
 def test_float32_iteration_differs_from_torch_by_rounding(decay):

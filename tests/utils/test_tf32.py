@@ -11,7 +11,6 @@ from anabranch.utils.torch_modes import allowing_tf32
 
 OLD = ["get_float32_matmul_precision()", "backends.cuda.matmul.allow_tf32", "backends.cudnn.allow_tf32"]
 NEW = [f"backends.{name}.fp32_precision" for name in ("cuda.matmul", "cudnn.conv", "cudnn.rnn", "mkldnn.matmul")]
-HAS_NEW_API = hasattr(torch.backends, "fp32_precision")
 
 
 def read(switch: str) -> object:
@@ -26,7 +25,7 @@ def restore_defaults() -> Iterator[None]:
     yield
     torch.set_float32_matmul_precision("highest")
     torch.backends.cudnn.allow_tf32 = True
-    for name in ("", ".cuda.matmul", ".mkldnn.matmul") if HAS_NEW_API else ():
+    for name in ("", ".cuda.matmul", ".mkldnn.matmul"):
         exec(f"torch.backends{name}.fp32_precision = 'none'")
 
 
@@ -44,13 +43,11 @@ def restore_defaults() -> Iterator[None]:
     ],
 )
 def test_tf32_setting_applies_inside_the_block_and_is_restored_afterwards(setting: str, allow: bool) -> None:
-    if "fp32_precision" in setting and not HAS_NEW_API:
-        pytest.skip("needs torch 2.9")
     exec(f"torch.{setting}")
     before = [read(switch) for switch in OLD + NEW]
     with allowing_tf32(allow):
         assert [read(switch) for switch in OLD] == ["high" if allow else "highest", allow, allow]
-        assert not HAS_NEW_API or {read(switch) for switch in NEW[:3]} == {"tf32" if allow else "ieee"}
+        assert {read(switch) for switch in NEW[:3]} == {"tf32" if allow else "ieee"}
     assert [read(switch) for switch in OLD + NEW] == before
 
 

@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Any
 
 from mpi4py.run import set_abort_status
-from torch.distributed import Backend, TCPStore
+from torch.distributed import Backend, ProcessGroup, TCPStore
 
 from anabranch.comm.mpi.library import MPI
 from anabranch.errors import UsageError
@@ -22,7 +22,7 @@ def register() -> None:
     Backend.register_backend(NAME, _make_group, extended_api=True, devices=["cpu"])
 
 
-def _make_group(options: Any, _backend_options: object) -> object:
+def _make_group(options: Any, _backend_options: object) -> ProcessGroup:
     """Create the MPI process group for `init_process_group` or `new_group`. Only the group's members call this."""
     from anabranch.comm.mpi.library import MPI
     from anabranch.distributed.group import MpiProcessGroup

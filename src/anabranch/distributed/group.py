@@ -33,7 +33,7 @@ class MpiProcessGroup(ProcessGroup):
     """
 
     def __init__(self, comm: MPI.Intracomm, store: Store, seconds: float) -> None:
-        super().__init__(comm.Get_rank(), comm.Get_size())  # type: ignore[call-arg]  # The stub lacks this overload.
+        super().__init__(comm.Get_rank(), comm.Get_size())
         self._store = store
         self._rank, self._size, self._timeout_seconds = comm.Get_rank(), comm.Get_size(), seconds
         self._collectives = Collectives(comm, seconds)

@@ -135,7 +135,8 @@ def flatten_images(X: Matrix) -> tuple[Matrix, Shape | None]:
             f"X has {x.ndim} dimensions. Pass images of shape [n, height, width] or [n, channels, height, width]."
         )
     check_channels_first(shape, "X")
-    return x.reshape(len(x), math.prod(shape)), shape
+    channels, height, width = shape
+    return x.reshape(len(x), math.prod(shape)), (channels, height, width)
 
 
 def resolve_image_shape(requested: Any, input_shape: Shape | None, n_features: int) -> Shape:

@@ -33,7 +33,8 @@ class _Stream(IterableDataset[Any]):
         self._batches = batches
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self._batches)
+        batches: Iterable[Any] = self._batches
+        return iter(batches)
 
     def __len__(self) -> int:
         return find_length(self._batches)
@@ -187,7 +188,7 @@ class ExampleSource:
                 next(iter(self.loader), None)
 
     def _iter_stream(self, generator: torch.Generator | None = None) -> Iterator[Any]:
-        options = self.options | {"collate_fn": list, "pin_memory": False, "persistent_workers": False}
+        options: dict[str, Any] = self.options | {"collate_fn": list, "pin_memory": False, "persistent_workers": False}
         return chain.from_iterable(DataLoader(self.dataset, self.microbatch, generator=generator, **options))
 
     def _iter_sampler(self, sampler: Iterable[Any]) -> Iterable[Any]:
@@ -210,7 +211,8 @@ class ExampleSource:
     def make_loader(self, indices: Iterable[Any], generator: torch.Generator) -> DataLoader[Any]:
         """Return a loader of the microbatches with these `indices`. Its workers get their seeds from `generator`."""
         # It begins again whenever the site's share changes, which must not cost a start of the workers.
-        options = self.options | {"generator": generator, "persistent_workers": self.options["num_workers"] > 0}
+        has_workers = self.options["num_workers"] > 0
+        options: dict[str, Any] = self.options | {"generator": generator, "persistent_workers": has_workers}
         if self.is_collated:
             return DataLoader(self.dataset, batch_size=None, sampler=indices, **options)
         return DataLoader(self.dataset, batch_sampler=indices, **options)
@@ -223,7 +225,8 @@ class ExampleSource:
 
     def _load_aside(self, collate: Callable[[Any], Any], seed: int = 0, **order: Any) -> list[Any]:
         # If the loader has workers, its dataset may open files that this process must not share with them.
-        options = self.options | {"num_workers": min(1, self.options["num_workers"]), "persistent_workers": False}
+        workers = min(1, self.options["num_workers"])
+        options: dict[str, Any] = self.options | {"num_workers": workers, "persistent_workers": False}
         options |= {"worker_init_fn": partial(_start_seeded_worker, options["worker_init_fn"], seed)}
         options |= {"collate_fn": collate, "generator": torch.Generator(), "pin_memory": False}
         results = iter(DataLoader(self.dataset, **options, **order))

@@ -226,7 +226,8 @@ class Epochs:
                 f"An evaluation reads the {source.own_length:,} batches of a prepared loader, but len() gives the "
                 f"job's {self.count_loader_batches(source):,}. Evaluate with the original loader.",
             )
-        return iter(source.loader)
+        loader: Iterable[Any] = source.loader
+        return iter(loader)
 
     # Epochs.
 

@@ -18,7 +18,7 @@ def upgrade_terms(stored: Mapping[str, Any]) -> Json:
     number = stored.get("format", 1)
     if number == TERMS_FORMAT:
         return dict(stored)
-    terms = {"defaults": "plain"} | upgrade_options(stored) | {"format": TERMS_FORMAT}
+    terms: dict[str, Any] = {"defaults": "plain"} | upgrade_options(stored) | {"format": TERMS_FORMAT}
     options = upgrade_arguments(terms.get("options", ()))
     rules = terms.pop("rules", 1)
     if rules == 2:

@@ -26,7 +26,7 @@ def chunked_cross_entropy(stream: Tensor, weight: Tensor, targets: Tensor, chunk
     is_cast = torch.is_autocast_enabled(device) and weight.dtype != torch.float64
     dtype = torch.get_autocast_dtype(device) if is_cast else weight.dtype
     with torch.autocast(device, enabled=False):
-        loss: Tensor = _ChunkedCrossEntropy.apply(stream, weight, targets, chunk, dtype, is_training)  # type: ignore[no-untyped-call]
+        loss: Tensor = _ChunkedCrossEntropy.apply(stream, weight, targets, chunk, dtype, is_training)
     return loss
 
 

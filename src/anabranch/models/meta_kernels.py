@@ -33,7 +33,7 @@ class FusedKernels(TorchFunctionMode):
             if query.is_meta and query.shape[:-3] == key.shape[:-3] and query.shape[:-2] >= key.shape[:-2]:
                 if self._counter.is_recomputing:
                     self._counter.recomputed_flops += sum(count_attention_flops(query, key, value))
-                return _Attention.apply(self._counter, query, key, value, named.get("attn_mask"))  # type: ignore[no-untyped-call]
+                return _Attention.apply(self._counter, query, key, value, named.get("attn_mask"))
         elif func in _RECURRENT and len(args) == 9 and isinstance(args[3], bool) and args[0].is_meta:  # not packed
             return _run_recurrent(*args)
         elif func in _CALLERS:

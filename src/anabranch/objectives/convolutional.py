@@ -117,16 +117,14 @@ def _convolve_without_bias(convolution: nn.Conv2d, x: Tensor) -> Tensor:
 
 def _convolve_im2col(convolution: nn.Conv2d, shape: Sequence[int], dtype: torch.dtype, x: Tensor) -> Tensor:
     channels, height, width = shape
-    outputs: Tensor = _Im2ColConvolution.apply(  # type: ignore[no-untyped-call]
+    outputs: Tensor = _Im2ColConvolution.apply(
         x, convolution.weight, (channels, height, width), int(convolution.padding[0]), dtype
     )
     return outputs
 
 
 def _bias_relu_pool(convolution: nn.Conv2d, pooling: nn.MaxPool2d, x: Tensor) -> Tensor:
-    outputs: Tensor = _BiasReluPool.apply(  # type: ignore[no-untyped-call]
-        x, convolution.bias, *_size_and_stride(pooling)
-    )
+    outputs: Tensor = _BiasReluPool.apply(x, convolution.bias, *_size_and_stride(pooling))
     return outputs
 
 

@@ -135,7 +135,8 @@ class Plan(PlanFigures):
             bandwidth = math.inf if content["bandwidth"] is None else content["bandwidth"]
             sites = tuple(PlanSite(**site) for site in content.get("unequal_sites", ()))
             fields = {key: _to_tuples(value) for key, value in content.items() if key != _DERIVED_KEY}
-            return cls(**fields | {"rows": rows, "unequal_sites": sites, "bandwidth": bandwidth})
+            fields.update(rows=rows, unequal_sites=sites, bandwidth=bandwidth)
+            return cls(**fields)
         except (AttributeError, KeyError, TypeError) as error:
             raise unreadable_error(path, remedy) from error
 

@@ -74,7 +74,7 @@ def estimate_task_loads(run: ResolvedRun, model: nn.Module, network: nn.Module |
         names = [layer_name(number, rbm) for number, rbm in enumerate(model.layers)]
         task_loads = {name: estimate_step_load(task_work[name].matmuls, "contrastive") for name in names}
         for name, rbm in zip(names, model.layers, strict=True):
-            both_phases = (0, *rbm.weight.shape, 2)
+            both_phases = (0, rbm.weight.shape[0], rbm.weight.shape[1], 2)
             shapes = tuple(rbm.weight.shape), (rbm.visible,), (rbm.hidden,)
             task_loads[name] = replace(task_loads[name], matrices=(both_phases,), shapes=shapes)
         if network is not None:

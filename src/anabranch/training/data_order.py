@@ -102,7 +102,8 @@ class StagedShard(Shard):
 
 def follow_stages(shard: Shard, state: TaskState | None) -> Shard:
     """Return `shard` with the order of the data that the stages in `state` describe."""
-    plain = {field.name: getattr(shard, field.name) for field in fields(Shard)} | {"step_offset": 0}
+    plain = {field.name: getattr(shard, field.name) for field in fields(Shard)}
+    plain["step_offset"] = 0
     if not (stages := read_stages(state.tensors) if state else []):
         return Shard(**plain) if isinstance(shard, StagedShard) else shard
     offset = 0
@@ -125,8 +126,8 @@ def follow_stages(shard: Shard, state: TaskState | None) -> Shard:
         steps = steps - done if stage.batch == previous.batch else min(-(-longest // stage.batch), shortest)
         rests.append(_Rest(stage, epoch, done, steps))
         offset = (epoch + 1) * _count_steps(shard, stage) - steps - stage.step
-    staged = plain | {"step_offset": offset}
-    return StagedShard(**staged, opening=opening, rests=tuple(rests), salt=stages[-1].salt)
+    plain["step_offset"] = offset
+    return StagedShard(**plain, opening=opening, rests=tuple(rests), salt=stages[-1].salt)
 
 
 def continue_at_step(state: TaskState, shard: Shard, errors: list[float], *, has_evaluations: bool) -> TaskState:

@@ -78,13 +78,14 @@ from anabranch.training.joining.describing import (
 )
 from anabranch.training.joining.examples_hash import DataMarks, hash_training_examples
 from anabranch.training.journal import RunJournal
-from anabranch.training.plans import Plan
+from anabranch.training.pretrain import Pretraining
 from anabranch.training.replica import ModelReplica
 from anabranch.training.resume import describe_fresh_start
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.site_phases import JobPhase, PhaseChanged
 from anabranch.training.summary import SCORE_DOUBT
+from anabranch.training.supervise import Supervision
 from anabranch.types import Step
 from anabranch.utils.formatting import COLUMNS, escape_unprintable, wrap_lines
 from anabranch.utils.means import WEIGHT, average_answers
@@ -200,7 +201,7 @@ class SiteRun:
     def _name(self) -> str:
         return cast(str, self.run.config.parallel.site)
 
-    def adapt(self, plan: Plan) -> Plan:
+    def adapt[Plan: (Pretraining, Supervision)](self, plan: Plan) -> Plan:
         """Return `plan` with this site's own noise, and with a criterion by which all sites stop together."""
         is_part = parse_site_part(self._name)  # Its number already tells the sites apart.
         seed = plan.seed if is_part else derive_seed(plan.seed, zlib.crc32(self._name.encode()))

@@ -37,7 +37,7 @@ def lazy_clone(tensor: Tensor) -> Tensor:
 
 def is_copy_on_write(tensor: Tensor) -> bool:
     """Return whether `tensor` has been passed to or returned by `lazy_clone`, and has not been written to since."""
-    return type(tensor) in (Tensor, nn.Parameter) and torch._C._is_cow_tensor(tensor)  # type: ignore[attr-defined]
+    return type(tensor) in (Tensor, nn.Parameter) and torch._C._is_cow_tensor(tensor)
 
 
 def get_address(tensor: Tensor) -> int:

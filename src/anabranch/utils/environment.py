@@ -48,7 +48,7 @@ def get_git_commit(folder: Path) -> str | None:
 
 
 def _version(package: str) -> str | None:
-    # The metadata of PyPI's torch lacks the build, such as +cu130.
+    # The metadata of PyPI's torch lacks the build, such as +cu132.
     if version := getattr(sys.modules.get(package), "__version__", None):
         return str(version)
     try:

@@ -12,7 +12,7 @@ _SECONDS = 10.0
 
 def advise_build(*, is_old_card: bool = False) -> str:
     """Return the command that installs a CUDA build. On Windows, pip would otherwise choose the CPU build."""
-    return f"pip install --force-reinstall torch --index-url {_INDEX}{'cu126' if is_old_card else 'cu130'}"
+    return f"pip install --force-reinstall torch --index-url {_INDEX}{'cu126' if is_old_card else 'cu132'}"
 
 
 @cache

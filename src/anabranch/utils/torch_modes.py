@@ -115,7 +115,7 @@ def allowing_tf32(allow: bool) -> Iterator[None]:
     Blocks may end in any order, as happens with simulated ranks. A thread waits while other threads need the opposite
     setting.
 
-    Torch has two APIs for these process-wide switches: the old `allow_tf32`, and `fp32_precision` since torch 2.9.
+    Torch has two APIs for these process-wide switches: the old `allow_tf32`, and `fp32_precision`.
     Reading an old switch that contradicts a new one raises an error, so both are set and restored together.
     """
     thread = threading.get_ident()
@@ -148,12 +148,8 @@ def _new_switches() -> tuple[list[Any], list[Any]]:
     """Return the GPU and the CPU `torch.backends` objects that control TF32 through the newer `fp32_precision` API.
 
     These are the settings that the older `allow_tf32` API overwrites.
-
-    Both lists are empty in torch 2.8.
     """
     backends: Any = torch.backends
-    if not hasattr(backends, "fp32_precision"):
-        return [], []
     return [backends.cuda.matmul, backends.cudnn.conv, backends.cudnn.rnn], [backends.mkldnn.matmul]
 
 

@@ -142,5 +142,5 @@ def test_missing_or_corrupt_tensor_file_raises(tmp_path: Path, read: Any, suffix
 
 def test_format_that_torch_cannot_load_safely_is_refused_with_its_remedy(tmp_path):
     torch.save((X, Y), tmp_path / "a.pt", _use_new_zipfile_serialization=False)
-    with pytest.raises(DataError, match="save it again with torch"):
+    with pytest.raises(DataError, match="weights_only=False, and save it again"):
         read_torch(tmp_path / "a.pt")

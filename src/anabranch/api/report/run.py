@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from anabranch.api.report.changes import build_changes_section
 from anabranch.api.report.charts import build_layout, build_line_chart, escape_markup
@@ -120,7 +121,7 @@ def build_confusion_chart(confusion: Sequence[Sequence[int]], names: Sequence[st
     wrong = [[None if i == j or not n else n for j, n in enumerate(row)] for i, row in enumerate(confusion)]
     correct = [[n if i == j else None for j, n in enumerate(row)] for i, row in enumerate(confusion)]
     show_counts = len(classes) <= MAX_ANNOTATED_CLASSES
-    figure_layout = build_layout(Axis("predicted class"), Axis("true class")) | {
+    figure_layout: dict[str, Any] = build_layout(Axis("predicted class"), Axis("true class")) | {
         "height": CONFUSION_HEIGHT,
         "hovermode": "closest",
     }

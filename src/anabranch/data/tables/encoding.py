@@ -274,8 +274,8 @@ def code_examples(
     """Like `encode_examples`, but with one stored value for each column."""
     stored = examples.features if examples.rows is None else examples.features[examples.rows]
     values = {field.name: getattr(examples, field.name) for field in fields(Examples)}
-    coded = {"features": index_categories(stored, category_names, encoding, quiet=quiet), "rows": None}
-    return CodedExamples(**values | coded, encoder=Encoder(encoding))
+    values.update(features=index_categories(stored, category_names, encoding, quiet=quiet), rows=None)
+    return CodedExamples(**values, encoder=Encoder(encoding))
 
 
 def encode_examples(

@@ -92,4 +92,5 @@ def _as_json(column: ColumnSchema) -> dict[str, Any]:
 
 
 def _from_json(content: dict[str, Any]) -> ColumnSchema:
-    return ColumnSchema(**content | {name: tuple(content.get(name, ())) for name in ("missing_words", "spellings")})
+    words: dict[str, Any] = {name: tuple(content.get(name, ())) for name in ("missing_words", "spellings")}
+    return ColumnSchema(**content | words)

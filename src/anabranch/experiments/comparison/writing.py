@@ -223,7 +223,7 @@ def _run_to_json(run: LearningCurve, measure: Measure) -> dict[str, Any]:
 
     The values are stored under the name and with the sign of the metric `measure`.
     """
-    fields = asdict(run) | {
+    fields: dict[str, Any] = asdict(run) | {
         "errors": tuple(map(measure.to_recorded_value, run.errors)),
         "final": measure.to_recorded_value(run.final),
     }

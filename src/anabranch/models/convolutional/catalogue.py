@@ -26,7 +26,12 @@ class Architecture:
 
 _SGD: dict[str, float | str] = {"learning_rate": DefaultFloat(0.05), "schedule": "cosine"}
 # The LeNet paper adapts each parameter's learning rate to the loss curvature. AdamW adapts it to the gradient's size.
-_ADAMW = _SGD | {"optimizer": "adamw", "learning_rate": DefaultFloat(0.002), "weight_decay": 0.05, "batch_size": 32}
+_ADAMW: dict[str, float | str] = _SGD | {
+    "optimizer": "adamw",
+    "learning_rate": DefaultFloat(0.002),
+    "weight_decay": 0.05,
+    "batch_size": 32,
+}
 
 ARCHITECTURES = {
     "cnn": Architecture("", _SGD),

@@ -97,7 +97,7 @@ def _unpickling_error(path: Path, reason: str) -> DataError:
     if "not in the zipfile format" in reason:
         return DataError(
             f"{path} is corrupt, or has the format from before torch 1.6, which torch no longer loads safely. If you "
-            "trust it, load it with weights_only=False, and save it again with torch.save."
+            "trust it, load it with weights_only=False, and save it again."
         )
     unsafe_global = re.search(r"GLOBAL (\S+)|[Uu]nsupported (?:class|global) (\S+)", reason)
     if unsafe_global is None:
