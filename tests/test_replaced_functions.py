@@ -70,6 +70,7 @@ OTHERS = {
     "loop/saving/checkpoints.py: events.should_stop",
     "strategies/runtime/shard.py: share.read_again",
     "loop/saving/checkpoints.py: progress.after_step",
+    "loop/saving/checkpoints.py: progress.on_pass",
     "loop/saving/checkpoints.py: progress.before_first_batch",
     "loop/handle.py: process.can_save",
     "loop/handle.py: process.on_save",

@@ -65,6 +65,8 @@ def train(first, replica):
             follow_orders(replica.steps if replica else scheduler.last_epoch)
         if "validates" in habits:  # Each pass of a loader draws from torch's generator.
             list(torch.utils.data.DataLoader(data, 40))
+        if epoch == int(os.environ.get("FAIL_AFTER", "-1")):
+            raise ArithmeticError
         if any(each.startswith(("restores", "saves")) for each in habits):
             torch.save({"epoch": epoch} | {name: part.state_dict() for name, part in parts.items()}, "last.pt")
 

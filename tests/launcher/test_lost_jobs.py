@@ -56,6 +56,14 @@ def test_loop_without_out_resumes_its_copy_in_a_renamed_folder_and_then_deletes_
     assert not list(life.folder.glob("**/*.safetensors"))
 
 
+@pytest.mark.parametrize("habit", ["saves", pytest.param("out", marks=pytest.mark.full_only)])
+def test_failure_after_a_validation_keeps_the_order_of_the_next_epoch(life, habit):
+    habits = ("validates", "shuffles", "scheduler", habit)
+    life.host(*habits, FAIL_AFTER="2").finish()
+    life.resume(*habits).finish()
+    assert life.read_result("a") == life.train_alone(*habits)
+
+
 @pytest.mark.parametrize("habit", [pytest.param("restores_early", marks=pytest.mark.full_only), "restores_late"])
 def test_script_that_restores_its_own_state_wins(life, habit):
     life.host(habit, FAIL_AT="13").finish()

@@ -300,14 +300,14 @@ def test_loop_resumes_from_its_backup_on_an_empty_disk(tmp_path):
         assert torch.equal(flatten(resumed.model), flatten(run_loop().model))
 
 
-def test_steps_that_set_a_field_of_an_imported_strategy_still_give_batches_its_length(monkeypatch):
+def test_loop_and_a_field_of_an_imported_strategy_have_steps_of_their_own(monkeypatch):
     module = types.ModuleType("own_steps")
     module.Own = dataclasses.make_dataclass("Own", [("steps", int, 1)], bases=(anabranch.Allreduce,), frozen=True)
     monkeypatch.setitem(sys.modules, "own_steps", module)
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
-    with anabranch.spread(model, optimizer, "own_steps:Own", steps=5) as replica:
+    with anabranch.spread(model, optimizer, "own_steps:Own", strategy_steps=3, steps=5) as replica:
         for x in replica.batches([torch.ones(1)]):
             model(x).backward()
             optimizer.step()
-    assert replica.steps == replica.strategy.steps == 5
+    assert (replica.steps, replica.strategy.steps) == (5, 3)

@@ -227,11 +227,11 @@ class FitInputs:
         batch_size = config.training.batch_size
         # Other runs take the number of classes from their labels, and must do so again when they are resumed.
         takes_classes = config.parallel.join is not None or isinstance(config.data.classes, str)
-        test: dict[str, Any] = {} if self.test is None else {"test": self.test}
+        own_test: dict[str, Any] = {} if self.test is None else {"test": self.test}
         dataset, shape = as_dataset(
             self._find_stored_data(config),
             regression=self.loss is not None,
-            **config.load_arguments | test,
+            **config.load_arguments | own_test,
             binarise=config.data.binarise,
             weights=self.weights,
             scale=config.data.scale,

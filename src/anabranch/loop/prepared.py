@@ -195,6 +195,7 @@ class Epochs:
                 yield from self._iter_training_pass(source)
             finally:
                 self._is_in_pass = False
+                self._progress.on_pass(True)
                 self._publish_end()
 
     def _close(self) -> None:
@@ -275,6 +276,7 @@ class Epochs:
             passes.advance(self._estimate_steps(source), progress.steps)
         elif passes.turn > passes.number:
             self._count_spare_pass(source)
+        progress.on_pass(False)
         passes.run_deferred(passes.turn)
         passes.is_behind = False
         self._current = source

@@ -39,6 +39,7 @@ class LoopProgress:
         schedules: The schedules that follow the steps.
         after_step: Function that is called after each step but the last. In a prepared pass, it waits for the end of
             the batch, by which the loop has updated its schedule and its moving averages.
+        on_pass: Function that is called when a prepared pass begins or ends. It gets whether that has ended.
         before_first_batch: Function that is called once. It gets whether no batch has been computed yet.
         end_training: Function that runs the last round.
         separate_noise: Function that keeps a site's random numbers apart from the others' in a batch of some step.
@@ -55,6 +56,7 @@ class LoopProgress:
         self.workers = Workers(setup)
         self.schedules = list[Schedule]()
         self.after_step: Callable[[], None] = lambda: None
+        self.on_pass: Callable[[bool], None] = lambda _: None
         self.before_first_batch: Callable[[bool], None] | None = None
         self._get_trainer_step: Callable[[], int] = lambda: self.steps
         self._setup = setup

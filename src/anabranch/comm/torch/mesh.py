@@ -51,7 +51,8 @@ def _add_groups(world: Communicator, worker: Communicator, backend: str) -> dist
             f"{flag('parallelism', 'fsdp')} needs a default process group of exactly the {world.size} training "
             f"processes, or none, but it has {dist.get_world_size()}. Destroy it before training."
         )
-    group: dist.ProcessGroup = dist.new_subgroups_by_enumeration([list(x) for x in sorted(members)], backend=backend)[0]
+    group = dist.new_subgroups_by_enumeration([list(x) for x in sorted(members)], backend=backend)[0]
+    assert isinstance(group, dist.ProcessGroup)
     return group
 
 

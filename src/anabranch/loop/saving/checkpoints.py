@@ -79,6 +79,7 @@ class LoopCheckpoints:
         self._autosave: Autosave | None = None
         self._copy: SiteCopy | None = None
         self._copied: Mapping[str, Any] = {}  # the header of the copy that the site had at its start
+        self._after_pass: tuple[int, list[Tensor]] | None = None  # the step and the random states, between two passes
         self._generators: int | None = None  # their hash at the end of `spread`, until the first loader
 
     def start(self, arguments: LoopArguments, strategy: Strategy, undo: ExitStack) -> None:
@@ -109,6 +110,7 @@ class LoopCheckpoints:
             self._autosave = autosave
             autosave.catch_signal(lambda: progress.is_exact, progress.can_save)
             progress.save_on_failure(partial(self._save_interrupted, autosave))
+            progress.on_pass = self._note_pass
             progress.after_step = partial(self._end_step, autosave)
         events = self._setup.events
         events.save = autosave.save_and_continue
@@ -214,7 +216,21 @@ class LoopCheckpoints:
         with sites.membership.activity.doing("saves") if sites else nullcontext():
             autosave.end_step()
 
+    def _note_pass(self, has_ended: bool) -> None:
+        self._after_pass = (self._progress.steps, get_random_states(self._device)) if has_ended else None
+
     def _collect(self) -> Snapshot:
+        """Return the loop's state. A resume repeats the code after a pass, so what that has drawn must not count."""
+        present = get_random_states(self._device)
+        if self._after_pass and self._after_pass[0] == self._progress.steps and not self._progress.has_ended:
+            set_random_states(self._after_pass[1], self._device)
+            try:
+                return self._collect_present()
+            finally:
+                set_random_states(present, self._device)
+        return self._collect_present()
+
+    def _collect_present(self) -> Snapshot:
         if stepper := self._runners[0].stepper:
             stepper.adopt_received()
         if stepper and stepper.void:
