@@ -94,7 +94,7 @@ def _hide_token(arguments: list[str]) -> list[str]:
     if token := os.environ.pop(_HIDDEN_TOKEN, None):
         return [token if word == _HIDDEN_TOKEN else word for word in arguments]
     token = next(filter(_TOKEN.search, takewhile(lambda word: word != "--", arguments)), None)
-    if token and os.name == "posix":  # On Windows, only an administrator can read them.
+    if token and token in sys.orig_argv and os.name == "posix":  # On Windows, only an administrator can read them.
         words = [_HIDDEN_TOKEN if word == token else word for word in sys.orig_argv[1:]]
         os.execve(sys.executable, [sys.executable, *words], os.environ | {_HIDDEN_TOKEN: token})
     return arguments
