@@ -302,7 +302,7 @@ MODELS = {
         ("number:nett", "'number' has no function 'nett' * --model * module:function"),
         ("number:net", "number:net returned int * torch.nn.Module"),
         ("raises:net", "raises:net() raised ValueError (my own bug) in * raises.py, line 2"),
-        ("wide:net", "[2, 16] * raised RuntimeError (mat1 and mat2 shapes cannot be multiplied"),
+        ("wide:net", "[2, 16] * raised RuntimeError ( * mat1 and mat2 shapes cannot be multiplied"),
         ("few:net", "returns [2, 2] for a batch of 2 * logits of shape [2, 3]"),
         ("empty:net", "must have parameters * Found: none"),
         ("mixed:net", "raised AttributeError * mixed.py, line 6"),

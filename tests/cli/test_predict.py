@@ -76,7 +76,7 @@ def test_regression_results_are_consistent_across_cli_python_api_and_onnx_export
     summary = train("price")
     assert capsys.readouterr().out.splitlines()[-1].startswith("test R² 0.9")
     assert run_evaluate()["regression"] == pytest.approx(summary["regression"])
-    assert json.loads(Path("run/data.json").read_text())["format"] == 11
+    assert json.loads(Path("run/data.json").read_text())["format"] == 12
     predictions, scores = run_predict("t.csv").prediction.to_numpy(), run_evaluate("--data", "t.csv")["regression"]
     assert scores["r2"] == pytest.approx(metrics.r2_score(table.price, predictions))
     assert scores["mean_absolute_error"] == pytest.approx(
@@ -118,7 +118,7 @@ def test_classification_metrics_match_scikit_learn(table):
     train("kind", "--lr", "0.01")
     predictions, scores = run_predict("t.csv"), run_evaluate("--data", "t.csv")
     assert predictions.label.tolist() == table.kind.tolist()
-    expected = metrics.precision_recall_fscore_support(predictions.label, predictions["class"])[:3]
+    expected = metrics.precision_recall_fscore_support(predictions.label, predictions["class"], average=None)[:3]
     assert np.array([scores[name] for name in ("precision", "recall", "f1")]) == pytest.approx(np.array(expected))
     assert scores["auc"] == pytest.approx(
         metrics.roc_auc_score(predictions.label, predictions.iloc[:, 4:], multi_class="ovr")

@@ -24,7 +24,7 @@ HOSTILE = "-my data --x/$(touch made) 'it's\" `x`.txt"
 
 
 def make_plan(strategies="diloco --every 30", model="1B", cluster="h100", **options):
-    job = {"sites": 2, "gpus": 16, "steps": 1000, "curves": False}
+    job = {"sites": 2, "gpus": 16, "steps": 1000, "curves": False, "coordinator": "HOST:29400"}
     return anabranch.plan(model, cluster, strategies=strategies, **job | options)
 
 

@@ -27,7 +27,7 @@ MODEL = "transformer:layers=8,hidden=2048"
 
 
 def make_plan(strategies: Any, **options: Any) -> Plan:
-    defaults = {"steps": 1000, "sites": 4, "curves": False}
+    defaults = {"steps": 1000, "sites": 4, "curves": False, "coordinator": "hub:29400"}
     return anabranch.plan(MODEL, "h100-sites", strategies=strategies, **(defaults | options))
 
 

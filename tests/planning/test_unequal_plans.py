@@ -13,7 +13,7 @@ from anabranch.training.config.parallel import parse_site_part
 
 pytestmark = pytest.mark.slow
 
-JOB = {"tokens": "140B", "bandwidth": "1Gbit/s", "latency": "20ms", "curves": False}
+JOB = {"tokens": "140B", "bandwidth": "1Gbit/s", "latency": "20ms", "curves": False, "coordinator": "hub:29400"}
 STREAMING = "streaming-diloco --every 30 --fragments 6 --delay 5"
 
 
@@ -42,8 +42,8 @@ def test_verdict_weighs_the_time_that_a_small_site_saves_against_its_gpu_hours()
     assert 1 < plan.site_speedup < plan.alone_seconds / best.equal_loss_seconds
     assert verdict.startswith(f"The other site may help: the job is {plan.site_speedup:.2f} (")
     assert f"use {80 / 64 / plan.site_speedup:.2f} times its GPU-hours. So small a gain" in verdict
-    assert "not encrypted" in " ".join(plan.warnings[:3])  # which the short form shows
-    assert "not encrypted" not in " ".join(make_plan("64xh100,16xa100", coordinator="https://hub:443").notes)
+    assert "--no-keys" in best.commands[0]
+    assert "--keys" in find_best(make_plan("64xh100,16xa100", coordinator=None)).commands[0]
 
 
 def test_plan_of_one_site_says_if_one_worker_would_be_sooner():

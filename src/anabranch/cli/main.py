@@ -81,7 +81,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         argv is None
     ):  # This is a standalone process. Garbage-collecting torch's and Numba's objects would take a second.
         gc.set_threshold(50_000)
-        atexit.register(gc.freeze)
+        atexit.register(lambda: "triton" in sys.modules or gc.freeze())  # Triton would report its objects as leaks.
     detach_from_slurm_step()
     if os.environ.get("MPLBACKEND", "").startswith("module://"):  # A notebook's backend may not be installed here.
         del os.environ["MPLBACKEND"]

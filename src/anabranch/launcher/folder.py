@@ -243,7 +243,8 @@ class SiteFolder:
 
     def has_loop_copy(self) -> bool:
         """Return whether the site has trained a loop without `out`, whose variables no checkpoint has."""
-        return any((self.path / COPIES).glob("training-*/*/.rank-0.lock"))
+        signs = (".rank-0.lock", "checkpoint-*/rank-0.safetensors")  # A copy of the folder may lack hidden files.
+        return any(any((self.path / COPIES).glob(f"training-*/*/{sign}")) for sign in signs)
 
     def choose_attempt(self) -> str:
         """Return a new folder for the files that the site's script replaces, or "" if it resumes no such loop."""

@@ -20,7 +20,7 @@ def say(message: str, command: str = "") -> None:
     text = "\n".join([*lines, f"  {escape_unprintable(command)}"] if command else lines)
     with suppress(OSError, ValueError):  # The terminal may have been closed.
         if bars := sys.modules.get("tqdm"):
-            bars.tqdm.write(text, file=sys.stderr)
+            bars.tqdm.write(text, file=sys.stderr, nolock=True)
         else:
             print(text, file=sys.stderr)
         sys.stderr.flush()

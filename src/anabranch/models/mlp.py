@@ -99,7 +99,10 @@ def _empty_linear(fan_in: int, fan_out: int, dtype: torch.dtype) -> nn.Linear:
 
     This avoids `torch.nn.utils.skip_init`, which spends a second importing the compiler.
     """
-    layer = nn.Linear(fan_in, fan_out, device="meta")
+    layer = nn.Linear.__new__(nn.Linear)
+    nn.Module.__init__(layer)  # Its own constructor would draw weights, which on the meta device imports SymPy.
+    layer.in_features = fan_in
+    layer.out_features = fan_out
     layer.weight = nn.Parameter(torch.empty(fan_out, fan_in, dtype=dtype))
     layer.bias = nn.Parameter(torch.empty(fan_out, dtype=dtype))
     return layer

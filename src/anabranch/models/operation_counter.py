@@ -3,13 +3,13 @@
 import math
 import re
 from bisect import bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import cache
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils.flop_counter import flop_registry
 
 from anabranch.utils.torch_compat import (
     TorchDispatchMode,
@@ -111,8 +111,8 @@ class OperationCounter(TorchDispatchMode):
         flops = 0
         if is_aten and name in _FORMULAS:
             flops = _FORMULAS[name](args)
-        elif packet in flop_registry:
-            flops = flop_registry[packet](*args, **kwargs, out_val=result)
+        elif packet in (formulas := _load_torch_formulas()):
+            flops = formulas[packet](*args, **kwargs, out_val=result)
         elif _EXPENSIVE.search(name) if is_aten else func.namespace not in ("profiler", "prim"):
             self.uncounted.add(name.removesuffix("_backward") if is_aten else f"{func.namespace}::{name}")
         if getattr(func, "is_view", False) or _NO_TRAFFIC.match(name):
@@ -194,3 +194,10 @@ def _get_value_size(tensor: Tensor) -> int:
 def _get_storage_id(tensor: Tensor) -> int:
     """Return a number that a tensor shares with its views. Meta tensors have no address to compare."""
     return get_storage_id(tensor) if tensor.layout is torch.strided else id(tensor)
+
+
+@cache
+def _load_torch_formulas() -> Mapping[Any, Callable[..., int]]:
+    from torch.utils.flop_counter import flop_registry  # It imports Triton, which most runs do not need.
+
+    return flop_registry

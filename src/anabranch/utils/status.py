@@ -109,7 +109,10 @@ def with_progress[T](items: Iterable[T], total: int, description: str) -> Iterat
     """Yield `items`, and show a progress bar labeled `description` if iterating takes more than two seconds."""
     from tqdm import tqdm  # imported lazily, because it is slow to import and rarely needed
 
+    class Bar(tqdm):  # type: ignore[misc]
+        _lock = threading.RLock()  # tqdm's own has a semaphore, which Python reports as a leak if a rank is aborted.
+
     # disable=None hides the bar unless stderr is a terminal, so ranks started by mpirun never show it.
-    yield from tqdm(
+    yield from Bar(
         items, desc=escape_unprintable(description), total=total, delay=_BAR_DELAY, leave=False, disable=None
     )

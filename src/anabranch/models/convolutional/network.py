@@ -90,7 +90,8 @@ def _build_module(layer: Layer, input_shape: Shape, output_shape: Shape) -> nn.M
         case Pool("max", size, stride):
             return nn.MaxPool2d(size, stride, ceil_mode=True)
         case Pool(_, size, stride):
-            return nn.AvgPool2d(size, stride, ceil_mode=True)
+            # There is no padding to count, but some readers of ONNX would take the overhang of `ceil_mode` for one.
+            return nn.AvgPool2d(size, stride, ceil_mode=True, count_include_pad=False)
         case Normalisation(size, alpha):
             return nn.LocalResponseNorm(size, alpha * size, _BETA, _K)  # Torch divides alpha by the size.
         case Dropout(probability):

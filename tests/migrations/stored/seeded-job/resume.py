@@ -34,7 +34,7 @@ Path("friend").mkdir()
 Path("pacing").mkdir()
 Path("pacing/sitecustomize.py").write_text(PACING)
 paced = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, [str(Path("pacing").resolve()), os.environ.get("PYTHONPATH")]))}
-host = subprocess.Popen([*COMMAND, "host", "--", "python", "loop.py"], stdout=subprocess.PIPE, text=True, env=paced)
+host = subprocess.Popen([*COMMAND, "host", "--resume", "--", "python", "loop.py"], stdout=subprocess.PIPE, text=True, env=paced)
 try:
     assert token in host.stdout.readline()
     subprocess.run([*COMMAND, "join", "--yes", token], cwd="friend", check=True, timeout=600)
