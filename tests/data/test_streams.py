@@ -185,11 +185,11 @@ def test_a_state_that_does_not_lead_to_the_next_item_falls_back_to_replay(make, 
     assert "Reading the first 2,400 items of the training data again" in notices
 
 
-def test_simulated_workers_replay_a_dataset_whose_iterators_share_one_state(tmp_path):
+def test_simulated_workers_resume_a_stream_of_hugging_face_by_seeking(tmp_path):
     train(from_hugging_face(), tmp_path, workers=3, stop=STOP // 48)
     found, notices = train(from_hugging_face(), tmp_path, workers=3)
     assert torch.equal(found, train(Plain(), workers=3)[0])
-    assert "items of the training data again" in notices
+    assert "again" not in notices
 
 
 def test_a_plain_stream_is_replayed(tmp_path):
