@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 JOB = {"sites": 2, "gpus": 16, "tokens": "20B", "bandwidth": "1Gbit/s", "latency": "50ms", "curves": False}
+JOB |= {"coordinator": "hub:29400"}  # the direct path
 
 
 def make_plan(strategies, model="1B", **options):

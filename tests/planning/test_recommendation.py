@@ -19,6 +19,7 @@ from anabranch.planning.verdict import find_best, list_verdict
 pytestmark = [pytest.mark.slow]
 
 JOB = {"sites": 2, "gpus": 16, "tokens": "20B", "bandwidth": "1Gbit/s", "latency": "50ms", "curves": False}
+JOB |= {"coordinator": "hub:29400"}  # the direct path
 RELAY = "https://hub.example.org:29400"
 SEEDS = int(os.environ.get("ANABRANCH_PLAN_SEEDS", "4"))
 

@@ -68,6 +68,7 @@ def preload(modules: Iterable[str]) -> None:
     """Import `modules` for the processes that will be forked from this one."""
     import torch
 
+    sys.modules.setdefault("triton", None)  # It only serves GPUs, and would report the frozen objects as leaks.
     with torch.random.fork_rng():
         for name in modules:
             importlib.import_module(name)
