@@ -80,13 +80,13 @@ def iter_mlp_layers(
         raise UsageError(f"The dropout probability must be in [0, 1), but got {dropout}.")
     for number, (fan_in, fan_out) in enumerate(itertools.pairwise(sizes), 2):
         layer = _empty_linear(fan_in, fan_out, dtype)
-        with torch.no_grad():
-            low, high = _init_range(init, fan_in, fan_out)
-            layer.weight.uniform_(low, high, generator=generator)
+        low, high = _init_range(init, fan_in, fan_out)
+        if not layer.weight.is_meta:  # There, torch would import SymPy for a draw.
+            layer.weight.detach().uniform_(low, high, generator=generator)
             if init == "fan-in":
-                layer.bias.zero_()
+                layer.bias.detach().zero_()
             else:
-                layer.bias.uniform_(low, high, generator=generator)
+                layer.bias.detach().uniform_(low, high, generator=generator)
         yield layer
         if number < len(sizes):
             yield ACTIVATION_MODULES[activation]()
