@@ -129,7 +129,8 @@ def test_data_are_compared_in_a_worker_and_despite_their_augmentation():
             return super().__getitem__(index) + torch.rand(2) + random.random()
 
     def hash_data(rows, workers):
-        source = ExampleSource(DataLoader(Noisy(rows), 4, shuffle=True, num_workers=workers))
+        options = {"num_workers": workers, "multiprocessing_context": "fork"} if workers else {}
+        source = ExampleSource(DataLoader(Noisy(rows), 4, shuffle=True, **options))
         return JobOrder(source, propose_recipe(source, nn.Identity(), 1, 1)).hash_data()
 
     read_here = []

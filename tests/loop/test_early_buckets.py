@@ -233,7 +233,7 @@ def test_site_that_dies_between_two_buckets_leaves_the_others_equal(relay, round
     futures = start_all(relay, loops, compress=compress)
     finish(futures[::2])
     assert isinstance(futures[1].exception(), Crash)
-    assert rounds["0"] == "SSESEEEE"
+    assert rounds["0"] == "SSESEEEEE"  # The step that has lost a part is taken again.
 
 
 @pytest.mark.parametrize("fault", ["lane", "coordinator"])

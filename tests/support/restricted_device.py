@@ -128,7 +128,7 @@ def list_missing_on_mps():
     return sorted(used - _read_mps_kernels())
 
 
-torch.accelerator.current_stream = None
+torch.accelerator.current_stream = lambda: SimpleNamespace(is_capturing=bool)  # Torch's optimizers ask only that.
 torch.accelerator.empty_cache = lambda: None  # A device in Python has no allocator.
 _deepcopy = torch.Tensor.__deepcopy__
 torch.Tensor.__deepcopy__ = lambda x, memo: x.detach().clone() if _is_ours(x) else _deepcopy(x, memo)  # as on MPS
