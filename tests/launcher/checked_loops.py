@@ -31,7 +31,8 @@ scaler = torch.amp.GradScaler("cpu", init_scale=2.0**20, enabled=recipe == "scal
 if recipe.isdecimal():  # the number of batches
     rows = torch.arange(16 * int(recipe)) % len(inputs)
     inputs, labels = inputs[rows], labels[rows]
-loader = DataLoader(TensorDataset(inputs, labels), 16, shuffle=True, num_workers=int(recipe == "workers"))
+workers = {"num_workers": 1, "multiprocessing_context": "fork"} if recipe == "workers" else {}  # It has no main guard.
+loader = DataLoader(TensorDataset(inputs, labels), 16, shuffle=True, **workers)
 if recipe == "gan":
     replica = anabranch.spread(nn.ModuleList([model, critic]), [optimizer, critic_optimizer])
 elif recipe == "counted-steps":

@@ -29,7 +29,8 @@ if arguments.ddp:
 for _ in range(arguments.trainings):
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
     with anabranch.spread(model, optimizer, **arguments.options) as replica:
-        loader = torch.utils.data.DataLoader(data, batch_size=8, num_workers=arguments.workers)
+        workers = {"num_workers": arguments.workers, "multiprocessing_context": "fork"} if arguments.workers else {}
+        loader = torch.utils.data.DataLoader(data, batch_size=8, **workers)
         loader = replica.prepare(loader, keep_order=True)
         for _ in range(arguments.epochs):
             for x in loader:

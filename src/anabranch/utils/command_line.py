@@ -22,10 +22,11 @@ from anabranch.utils.command_options import (
 )
 from anabranch.utils.command_options import ArgumentError as ArgumentError  # Pickles look for it here.
 from anabranch.utils.launch_info import get_launcher_rank
+from anabranch.utils.packages import check_version
 from anabranch.utils.type_hints import split_type
 
 NOT_NEGATABLE: Any = getattr(tyro.conf, "FlagCreatePairsOff", "not negatable")
-"""The annotation of a switch without the form --no-NAME. tyro 0.8 lacks its own, but `check_arguments` enforces it."""
+"""The annotation of a switch without the form --no-NAME. Beside tyro 0.8, which lacks it, this must still import."""
 
 _NO_SETTINGS: Any = tyro.conf.arg()
 
@@ -47,6 +48,7 @@ def parse_options[T](
         HelpRequest: The arguments contain --help.
         ArgumentError: An option is unknown, or a value is missing or of the wrong type.
     """
+    check_version("tyro", f"`{command}`")  # Old releases fail on Python 3.14.
     options = list_options(kind)
     if "--help" in arguments:
         raise HelpRequest(options, description, defaults)
