@@ -12,6 +12,7 @@ for bandwidth in ("100Gbit/s", "10Gbit/s", "1Gbit/s"):
         sites=2,
         bandwidth=bandwidth,
         latency="20ms",
+        coordinator="HOST:29400",  # the sites send to each other directly, and not through a relay
         tokens="20B",
         strategies=STRATEGIES,
         curves=False,  # skip the search for the bandwidth that each strategy needs

@@ -147,9 +147,8 @@ def test_no_modules_import_each_other_in_a_cycle() -> None:
 # What the source may use of these modules outside `utils/platforms.py`. Add only what works alike on all three systems.
 PORTABLE = {
     "os": "F_OK O_APPEND O_CREAT O_EXCL O_RDONLY O_RDWR O_TRUNC O_WRONLY PathLike R_OK W_OK X_OK _exit access altsep "
-    "chdir close "
-    "cpu_count devnull dup2 environ fsdecode fsencode fspath fstat fsync getpid getppid isatty link mkdir open path "
-    "pathsep sep stat_result strerror walk",
+    "chdir close cpu_count devnull dup2 environ fsdecode fsencode fspath fstat fsync getpid getppid isatty link "
+    "listdir mkdir open path pathsep scandir sep stat_result strerror supports_fd walk",
     "signal": "SIGINT SIGTERM SIG_DFL SIG_IGN default_int_handler getsignal signal",
     "multiprocessing": "connection parent_process",
     "shlex": "join quote",  # only for messages

@@ -60,8 +60,8 @@ from anabranch.job.elastic_group import ElasticGroup
 from anabranch.sites.member import Membership
 from anabranch.sites.protocol import transfer
 from anabranch.sites.protocol.exchange import Exchanger
-from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
 from anabranch.training.run_directory import list_checkpoints
+from anabranch.utils.launch_info import HEARTBEAT_SECONDS
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.rig import add_rig_option

@@ -34,7 +34,7 @@ import torch.distributed as dist
 from torch import nn
 
 import anabranch
-from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
+from anabranch.utils.launch_info import HEARTBEAT_SECONDS
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 from harness.environments import install_torchft

@@ -34,13 +34,13 @@ import anabranch
 from anabranch.comm.long_link import LongLink
 from anabranch.errors import CommunicationError
 from anabranch.job.elastic_group import ElasticGroup
-from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS
 from anabranch.sites.member import Membership
 from anabranch.sites.protocol import transfer
 from anabranch.sites.protocol.watcher import JobWatcher
 from anabranch.sites.transport.client import JobClient
 from anabranch.sites.transport.relay import link  # noqa: F401
 from anabranch.sites.transport.relay.keys import KeyFolder
+from anabranch.utils.launch_info import HEARTBEAT_SECONDS
 
 FOLDER, IS_RELAYED = Path(sys.argv[1]), sys.argv[3] == "relay"
 os.setsid()  # The test ends this group, and with it every forked process.

@@ -17,7 +17,8 @@ from anabranch.sites.log.events import Claim, Forget, Hello
 from anabranch.sites.transport.direct import network, store_client
 from anabranch.sites.transport.direct.network import Network
 from anabranch.sites.transport.direct.peers import Peers
-from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS, Coordinator, StoreClient
+from anabranch.sites.transport.direct.store_client import Coordinator, StoreClient
+from anabranch.utils.launch_info import HEARTBEAT_SECONDS
 from anabranch.utils.platforms import list_sockets
 
 pytestmark = pytest.mark.slow

@@ -32,10 +32,10 @@ from anabranch.sites.log.pace import describe_balance
 from anabranch.sites.member import Membership
 from anabranch.sites.protocol import admission, transfer
 from anabranch.sites.transport.base import LinkError
-from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
 from anabranch.strategies.runtime.roles import FRAGMENT_PREFIXES
 from anabranch.training.config import resolution
 from anabranch.training.run_directory import RunDirectory
+from anabranch.utils.launch_info import HEARTBEAT_SECONDS
 
 ELASTIC = ["averaging", "bmuf", "diloco", "streaming-diloco", "slowmo"]
 

@@ -24,11 +24,11 @@ from time_limits import scale_timeout
 import anabranch
 from anabranch.comm.processes import JOIN_SECONDS
 from anabranch.errors import CommunicationError, UsageError
-from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS
 from anabranch.sites.transport.relay import client, link, messages, port, server
 from anabranch.sites.transport.relay.dialer import DialError, fetch_status, open_lane, open_websocket
 from anabranch.sites.transport.relay.keys import SERVER_NAME
 from anabranch.sites.transport.relay.local import describe_listener, listening_locally
+from anabranch.utils.launch_info import HEARTBEAT_SECONDS
 from anabranch.utils.platforms import raise_open_file_limit
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")]

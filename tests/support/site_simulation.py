@@ -54,8 +54,8 @@ from anabranch.sites.protocol.polling import Polling
 from anabranch.sites.protocol.rounds import Proposal
 from anabranch.sites.protocol.transfer import Mean, Replay, State
 from anabranch.sites.settings import SiteSettings
-from anabranch.sites.transport.direct.store_client import HEARTBEAT_SECONDS
 from anabranch.strategies.runtime.batch_share import BatchShare
+from anabranch.utils.launch_info import HEARTBEAT_SECONDS
 
 RECOVERY_SECONDS = 150
 EVERY = 3

@@ -12,10 +12,10 @@ from torch import nn
 
 import anabranch
 from anabranch.errors import Interrupted
-from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS
 from anabranch.sites.transport.relay.pages import render_metrics
 from anabranch.training import journal
 from anabranch.training.run_directory import RunDirectory
+from anabranch.utils.launch_info import HEARTBEAT_SECONDS
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")]
 X = torch.randn(4000, 6, generator=torch.Generator().manual_seed(0))

@@ -35,6 +35,7 @@ from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import Notice
 from anabranch.utils.output import escape_unencodable_output, get_timestamp, print_line, silence_stdout, wrap_for_stream
 from anabranch.utils.packages import check_version
+from anabranch.utils.platforms import replace_visible_arguments
 
 REPEAT_SECONDS = 0.5
 COMMANDS = tuple(SUMMARIES)
@@ -94,9 +95,9 @@ def _hide_token(arguments: list[str]) -> list[str]:
     if token := os.environ.pop(_HIDDEN_TOKEN, None):
         return [token if word == _HIDDEN_TOKEN else word for word in arguments]
     token = next(filter(_TOKEN.search, takewhile(lambda word: word != "--", arguments)), None)
-    if token and token in sys.orig_argv and os.name == "posix":  # On Windows, only an administrator can read them.
+    if token and token in sys.orig_argv:
         words = [_HIDDEN_TOKEN if word == token else word for word in sys.orig_argv[1:]]
-        os.execve(sys.executable, [sys.executable, *words], os.environ | {_HIDDEN_TOKEN: token})
+        replace_visible_arguments(words, {_HIDDEN_TOKEN: token})
     return arguments
 
 

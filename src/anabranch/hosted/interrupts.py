@@ -8,6 +8,7 @@ from functools import partial
 from types import FrameType
 
 from anabranch.hosted.site import process
+from anabranch.utils.launch_info import read_heartbeat_seconds
 from anabranch.utils.platforms import signal_self
 
 _RETRY_SECONDS = 0.003
@@ -30,8 +31,6 @@ class PatientHandler:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         """Act now, or have the signal `number` sent again."""
-        from anabranch.sites import read_heartbeat_seconds  # The launcher's hook loads this module in every process.
-
         now = time.monotonic()
         if self._timer is None:
             self._step = process.find_open_step()

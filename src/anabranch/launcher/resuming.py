@@ -10,9 +10,9 @@ from anabranch.errors import CommunicationError, UsageError
 from anabranch.launcher.fetching import confirm
 from anabranch.launcher.folder import JobRecord, SiteFolder
 from anabranch.launcher.lines import say
-from anabranch.sites import Visit, read_heartbeat_seconds
+from anabranch.sites import Visit
 from anabranch.utils.formatting import format_name_list
-from anabranch.utils.launch_info import JOIN_SECONDS, read_join_seconds
+from anabranch.utils.launch_info import JOIN_SECONDS, read_heartbeat_seconds, read_join_seconds
 
 _REPORT_SECONDS = 3.0  # Within this time, each launcher that waits for the host has called.
 _GONE_SECONDS = 10.0

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
         shorten,
     )
     from anabranch.sites.log.gain import describe_gain, read_gain
-    from anabranch.sites.log.heartbeats import choose_beat_seconds, read_heartbeat_seconds
+    from anabranch.sites.log.heartbeats import choose_beat_seconds
     from anabranch.sites.log.job import (
         CLOSING,
         ENDING,
@@ -252,7 +252,6 @@ __all__ = [
     "plan_division",
     "reach_coordinator",
     "read_gain",
-    "read_heartbeat_seconds",
     "read_token",
     "report_mismatch",
     "resolve_token",
@@ -270,7 +269,7 @@ export_lazily(
         "format_difference hash_text make_definition_error parse_choice shorten ORDER_SITE SPLIT_BATCHES KEEPS_EXACT "
         "is_neutral_option",
         "sites.log.gain": "describe_gain read_gain",
-        "sites.log.heartbeats": "choose_beat_seconds read_heartbeat_seconds",
+        "sites.log.heartbeats": "choose_beat_seconds",
         "sites.transport.base": "SITE_CONNECTIONS LinkError",
         "sites.log.job": "CLOSING ENDING HASH_BITS REGULAR Commit Position get_name get_size make_token",
         "sites.log.origins": "UNKNOWN_MODEL",

@@ -21,7 +21,6 @@ from anabranch.sites.board import JobBoard
 from anabranch.sites.definition import SPLIT_BATCHES, parse_choice
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import NO_MEMORY
-from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS
 from anabranch.sites.log.job import CLOSING, REGULAR, Commit, Job, Origin, Position, get_name
 from anabranch.sites.log.origins import Weights, compare_origins, describe_unrelated
 from anabranch.sites.log.rollbacks import list_missed
@@ -44,7 +43,7 @@ from anabranch.sites.settings import SiteSettings
 from anabranch.sites.system import WaitClock
 from anabranch.utils.awake import WakeLock
 from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
-from anabranch.utils.launch_info import is_hosted
+from anabranch.utils.launch_info import HEARTBEAT_SECONDS, is_hosted
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
 from anabranch.utils.packages import format_upgrade_command

@@ -6,7 +6,7 @@ import os
 import sys
 import traceback
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache
 from pathlib import Path
@@ -32,6 +32,10 @@ NEW_JOB = "ANABRANCH_NEW_JOB"
 JOIN_SECONDS = "ANABRANCH_JOIN_SECONDS"
 """Name of the environment variable that sets how many seconds a rank waits for the others to join."""
 _DEFAULT_JOIN_SECONDS = 1800.0  # The default timeout of torch.distributed.
+
+HEARTBEAT_SECONDS = "ANABRANCH_HEARTBEAT_SECONDS"
+"""Name of the environment variable that sets after how many seconds a silent site counts as failed."""
+_DEFAULT_HEARTBEAT_SECONDS = 10.0
 
 HOSTED = "ANABRANCH_HOSTED"
 """Environment variable, set by `anabranch host` and `join`: the `HostedSite` of the command's processes, as JSON."""
@@ -334,6 +338,15 @@ def check_process_backends() -> None:
             f"Training in several processes is not supported on Windows. Use {flag('backend', 'simulated')} without "
             f"{flag('processes')}, or run Anabranch in WSL."
         )
+
+
+def read_heartbeat_seconds() -> float:
+    """Return the seconds without a heartbeat after which a site counts as failed, from the environment."""
+    text = os.environ.get(HEARTBEAT_SECONDS, "").strip()
+    with suppress(ValueError):
+        if 1 <= (seconds := float(text or _DEFAULT_HEARTBEAT_SECONDS)) < float("inf"):
+            return seconds
+    raise UsageError(f"The environment variable {HEARTBEAT_SECONDS} must be at least 1 second, but is {text!r}.")
 
 
 def read_join_seconds(default: float | None = None) -> float:

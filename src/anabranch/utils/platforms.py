@@ -486,6 +486,12 @@ def get_process_name(pid: int) -> str:
     return ""
 
 
+def replace_visible_arguments(arguments: list[str], variables: dict[str, str]) -> None:
+    """Become Python with these `arguments` and further environment `variables`, if all users can read command lines."""
+    if not IS_WINDOWS:  # There, only an administrator can.
+        os.execve(sys.executable, [sys.executable, *arguments], os.environ | variables)
+
+
 def list_child_commands(pid: int) -> dict[int, list[str]]:
     """Return the command line of each running child of the process `pid`, by process ID."""
     import psutil

@@ -18,6 +18,7 @@ from anabranch.hosted.site import note_saved, note_unsaved
 from anabranch.loop.saving.directory import LoopDirectory
 from anabranch.loop.workers import Workers
 from anabranch.seeding import global_generators
+from anabranch.utils.launch_info import read_heartbeat_seconds
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
@@ -223,8 +224,6 @@ class Autosave:
             self._may_interrupt = False
             self._stop()
         elif not self.is_urgent and self._is_exact():
-            from anabranch.sites import read_heartbeat_seconds  # A loop without sites loads none of that package.
-
             self._timer = signal_later(signal.SIGTERM, read_heartbeat_seconds())
 
     def _cancel_timer(self) -> None:

@@ -1,17 +1,11 @@
 """The heartbeats by which the processes of a job show that they are alive, and what they are doing."""
 
-import os
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, fields
 from functools import lru_cache
 from typing import Any
 
-from anabranch.errors import UsageError
 from anabranch.sites.log.job import Position, get_site, get_size
-
-HEARTBEAT_SECONDS = "ANABRANCH_HEARTBEAT_SECONDS"
-"""Name of the environment variable that sets after how many seconds a silent site counts as failed."""
 
 BEAT_SECONDS = 0.1
 """The time between two heartbeats of a process in a small job."""
@@ -19,19 +13,9 @@ BEAT_SECONDS = 0.1
 MAX_PROMPT_BEAT_SECONDS = 0.4
 """The longest time between two heartbeats at which a process that misses one still counts as live."""
 
-_DEFAULT_HEARTBEAT_SECONDS = 10.0
 _BEATS_PER_SECOND = 300  # of all processes together. Each costs a slow core nearly a millisecond.
 _SITES_READ_PER_SECOND = 80  # by one process, whose training cannot use the interpreter meanwhile
 _STATUSES_PER_BEAT = 12  # Passing on this number costs the coordinator as much as receiving one.
-
-
-def read_heartbeat_seconds() -> float:
-    """Return the seconds without a heartbeat after which a site counts as failed, from the environment."""
-    text = os.environ.get(HEARTBEAT_SECONDS, "").strip()
-    with suppress(ValueError):
-        if 1 <= (seconds := float(text or _DEFAULT_HEARTBEAT_SECONDS)) < float("inf"):
-            return seconds
-    raise UsageError(f"The environment variable {HEARTBEAT_SECONDS} must be at least 1 second, but is {text!r}.")
 
 
 def choose_beat_seconds(sizes: Collection[int], slowdown: float = 1) -> float:

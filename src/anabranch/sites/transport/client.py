@@ -18,10 +18,10 @@ from anabranch.sites.log.heartbeats import (
     find_partners,
     get_rank,
     list_watched,
-    read_heartbeat_seconds,
 )
 from anabranch.sites.log.job import Job, get_site, get_size
 from anabranch.sites.system import System, Workers
+from anabranch.utils.launch_info import read_heartbeat_seconds
 
 IDLE_SECONDS = 0.5
 """The longest time for which a client does not ask the coordinator."""

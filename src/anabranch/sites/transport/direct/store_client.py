@@ -18,7 +18,6 @@ from torch.distributed import PrefixStore, Store, TCPStore
 from anabranch.errors import CommunicationError, UsageError
 from anabranch.sites.log.events import PROTOCOL, Event, Hello, encode, identify_site_event
 from anabranch.sites.log.heartbeats import BEAT_SECONDS, Heartbeat, SiteStatus
-from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS as HEARTBEAT_SECONDS
 from anabranch.sites.log.job import Job, get_site
 from anabranch.sites.monitoring.monitor import Status
 from anabranch.sites.system import System
