@@ -8,11 +8,11 @@ import torch
 
 from anabranch.errors import CommunicationError, UsageError
 from anabranch.sites.log.events import encode
-from anabranch.sites.log.heartbeats import HEARTBEAT_SECONDS, read_heartbeat_seconds
 from anabranch.sites.log.job import CLOSING, REGULAR, Job, Position
 from anabranch.sites.protocol.transfer import allocate_state, receive_header
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.transport.direct.store_client import Coordinator
+from anabranch.utils.launch_info import HEARTBEAT_SECONDS, read_heartbeat_seconds
 
 
 class Log:

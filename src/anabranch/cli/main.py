@@ -78,11 +78,9 @@ def main(argv: Sequence[str] | None = None) -> int:
             return _run_and_handle_errors(arguments)
     # NumPy does no large matmuls here, and its OpenBLAS threads have been seen to block on torch's threads at exit.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
-    if (
-        argv is None
-    ):  # This is a standalone process. Garbage-collecting torch's and Numba's objects would take a second.
+    if argv is None:  # In a standalone process, garbage-collecting torch's and Numba's objects would take a second.
         gc.set_threshold(50_000)
-        atexit.register(lambda: "triton" in sys.modules or gc.freeze())  # Triton would report its objects as leaks.
+        atexit.register(lambda: None if "triton" in sys.modules else gc.freeze())  # Triton would report leaks.
     detach_from_slurm_step()
     if os.environ.get("MPLBACKEND", "").startswith("module://"):  # A notebook's backend may not be installed here.
         del os.environ["MPLBACKEND"]
