@@ -3,6 +3,7 @@
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import accumulate
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -63,6 +64,12 @@ class MpiProcessGroup(ProcessGroup):
 
     def get_group_store(self) -> Store:
         return self._store
+
+    def _get_backend(self, _device: object) -> Any:
+        # torch asks a group's backend for optional features, as in `batch_isend_irecv`. This group has none of them.
+        return SimpleNamespace(
+            supports_coalescing=False, supports_splitting=False, _supports_time_estimate=False, options=None
+        )
 
     def shutdown(self) -> None:
         self._collective_queue.close()
