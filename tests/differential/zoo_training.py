@@ -5,6 +5,7 @@ import io
 import pickle
 import random
 import signal
+import warnings
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -277,7 +278,8 @@ def run_spread_with_restart(name: str, method: Method, rule: str) -> tuple[Snaps
 
     module = specimen.build(seed + dist.get_rank())
     optimizer = make_user_optimizer(specimen, module, rule)
-    with torch.sparse.check_sparse_tensor_invariants():
+    with torch.sparse.check_sparse_tensor_invariants(), warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Validating sparse tensor invariants")  # It only says that this is slow.
         replica_state, optimizer_state = torch.load(io.BytesIO(checkpoint.getvalue()))
     with spread(module, optimizer, method) as replica:
         replica.load_state_dict(replica_state)
