@@ -250,9 +250,10 @@ def test_test_data_does_not_leak_into_buffers_updated_during_evaluation():
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:`torch.jit.script")
 def test_scripted_module_trains_on_several_workers():
-    module, scripted = ZOO["batch_norm"].build(), torch.jit.script(ZOO["batch_norm"].build())
+    # torch 2.9 has this function as `torch.jit.script`. The latest torch has dropped only that name.
+    module, scripted = ZOO["batch_norm"].build(), torch.jit._script.script(ZOO["batch_norm"].build())
     fit(module)
     fit(scripted)
     torch.testing.assert_close(dict(scripted.state_dict()), dict(module.state_dict()))
