@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -141,6 +142,7 @@ def test_conclusion_says_when_training_only_makes_the_model_worse() -> None:
 def test_basic_comparison_keeps_its_target_sampling_length_and_placement(monkeypatch) -> None:
     options = {"max_steps": 4, "batch_size": 5, "latency": "1s", "learning_rate": 0.1, **REGRESSION}
     strategies = ["allreduce", "fedavg --client-fraction 0.5"]
+    import_module("anabranch.experiments.comparison.runner")  # Loaded later, it would keep the replacement below.
     with monkeypatch.context() as earlier:
         earlier.setattr(setup, "read_terms", lambda _: {"options": [], "defaults": "suited", "is_basic": True})
         anabranch.compare((X, VALUES), strategies, **options)
