@@ -72,8 +72,14 @@ def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
     pluginmanager.register(selection)
 
 
+@pytest.fixture(scope="session")
+def _start_hypothesis() -> None:
+    """Let Hypothesis make its generator. It then looks for the referrers of that, and cannot see frozen ones."""
+    find(strategies.none(), lambda _: True, settings=settings(database=None, derandomize=True))
+
+
 @pytest.fixture(scope="module", autouse=True)
-def _freeze_survivors() -> None:
+def _freeze_survivors(_start_hypothesis: None) -> None:
     """Hide modules and collected tests from the garbage collector, and from `spread`, which lists all objects."""
     gc.collect()
     gc.freeze()
