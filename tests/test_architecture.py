@@ -148,15 +148,16 @@ def test_no_modules_import_each_other_in_a_cycle() -> None:
 PORTABLE = {
     "os": "F_OK O_APPEND O_CREAT O_EXCL O_RDONLY O_RDWR O_TRUNC O_WRONLY PathLike R_OK W_OK X_OK _exit access altsep "
     "chdir close cpu_count devnull dup2 environ fsdecode fsencode fspath fstat fsync getpid getppid isatty link "
-    "listdir mkdir open path pathsep scandir sep stat_result strerror supports_fd walk",
+    "listdir makedirs mkdir open path pathsep scandir sep stat_result strerror supports_fd walk",
     "signal": "SIGINT SIGTERM SIG_DFL SIG_IGN default_int_handler getsignal signal",
     "multiprocessing": "connection parent_process",
     "shlex": "join quote",  # only for messages
     **dict.fromkeys(("fcntl", "grp", "msvcrt", "psutil", "pty", "pwd", "resource", "select", "termios"), ""),
 }
 NOT_PORTABLE = re.compile(r"""["']/(proc|sys|dev/shm)[/"']|sys\.platform|CDLL\(None|pass_fds=|preexec_fn=""")
-# The watchdog of `--survive` runs as a script that can import only the standard library.
+# The watchdog of `--survive` and the launcher's boot files can import only the standard library.
 PLATFORM_MODULES = {ROOT / "utils/platforms.py", ROOT / "utils/watchdog.py"}
+PLATFORM_MODULES |= {ROOT / "launcher/boot/anabranch_files.py", ROOT / "launcher/boot/anabranch_seeds.py"}
 
 
 def find_platform_calls(source: str) -> set[str]:

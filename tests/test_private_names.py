@@ -408,7 +408,7 @@ def test_mode_stays_active_inside_a_function_that_is_called_without_override(is_
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
-def test_lightning_loops():
+def test_lightning_loops(tmp_path):
     lightning = pytest.importorskip("lightning.pytorch")
     from lightning.pytorch.demos.boring_classes import BoringModel
 
@@ -436,3 +436,9 @@ def test_lightning_loops():
     assert seen == [(True, False), (False, True), 0.5]
     framework_compat.count_logged_step(loop)
     assert loop.on_save_checkpoint()["_batches_that_stepped"] == 2
+    with framework_compat.in_validation_mode(loop.val_loop):
+        assert not trainer.lightning_module.training
+    assert trainer.lightning_module.training
+    callback = lightning.callbacks.ModelCheckpoint(tmp_path, "best", "loss")
+    framework_compat.save_as_best(callback, trainer, {"loss": torch.tensor(0.5)})
+    assert (callback.best_model_path, callback.best_model_score) == (str(*tmp_path.glob("best.ckpt")), 0.5)

@@ -1,12 +1,14 @@
 """The manual lists each function of another library that Anabranch replaces for the whole process."""
 
 import ast
+import os
 import re
 from pathlib import Path
 
 import pytest
 
 import anabranch
+from anabranch.launcher.boot import anabranch_files, anabranch_publishing
 
 ROOT = Path(anabranch.__file__).parent
 MANUAL = Path(__file__).resolve().parents[1] / "docs/reference/replaced-functions.md"
@@ -17,24 +19,30 @@ REPLACED = {
     "comm/torch/mesh.py: sys.excepthook": ["sys.excepthook"],
     "distributed/backend.py: sys.excepthook": ["sys.excepthook"],
     "experiments/comparison/interface.py: warnings.showwarning": ["warnings.showwarning"],
-    "check/files.py: builtins.open": ["open"],
-    "check/files.py: io.open": ["io.open"],
     "check/patches.py: F.*": ["torch.nn.functional.dropout", "scaled_dot_product_attention"],
     "check/patches.py: LRScheduler.step": ["LRScheduler.step"],
     "check/patches.py: safetensors.torch.serialize_file": ["safetensors.torch.serialize_file"],
     "check/patches.py: torch.autograd.backward": ["torch.autograd.backward"],
     "check/patches.py: torch.save": ["torch.save"],
+    "check/patches.py: torch.serialization.save": ["torch.serialization.save"],
     "feed/backward.py: torch.autograd.backward": ["torch.autograd.backward"],
     "launcher/attempts.py: builtins.open": ["open"],
     "launcher/attempts.py: io.open": ["io.open"],
     "launcher/attempts.py: os.*": ["os.rename", "os.replace"],
+    "launcher/boot/anabranch_files.py: builtins.open": ["open"],
+    "launcher/boot/anabranch_files.py: io.open": ["io.open"],
+    "launcher/boot/anabranch_files.py: mmap.mmap": ["mmap.mmap"],
+    "launcher/boot/anabranch_files.py: os.*": [
+        f"os.{name}" for name in ("open", "mkdir", "remove", "unlink", "rmdir", "rename", "chmod", "truncate", "utime")
+    ],
+    "launcher/boot/anabranch_publishing.py: owner.*": ["HfApi", "RepoCard.validate", "wandb.init", "push_to_hub"],
+    "launcher/boot/anabranch_seeds.py: module.get_preparation_data": ["multiprocessing.spawn.get_preparation_data"],
     "launcher/boot/anabranch_snapshot.py: os.listdir": ["os.listdir"],
     "launcher/boot/anabranch_snapshot.py: os.scandir": ["os.scandir"],
     "launcher/boot/anabranch_snapshot.py: SourceFileLoader.get_code": ["SourceFileLoader.get_code"],
     "launcher/boot/sitecustomize.py: os.environ.__class__": ["os.environ"],
-    "launcher/hooks.py: os.mkdir": ["os.mkdir"],
     "launcher/hooks.py: sys.excepthook": ["sys.excepthook"],
-    "launcher/hooks.py: warnings.showwarning": ["warnings.showwarning"],
+    "launcher/hooks.py: torch.serialization.save": ["torch.serialization.save"],
     "launcher/hooks.py: module.Accelerator.clip_grad_norm_": ["Accelerator.clip_grad_norm_"],
     "launcher/hooks.py: safetensors_torch.save_file": ["safetensors.torch.save_file"],
     "launcher/hooks.py: torch.save": ["torch.save"],
@@ -46,7 +54,10 @@ REPLACED = {
     "launcher/own_updates.py: torch.save": ["torch.save"],
     "launcher/own_updates.py: torch.autograd.backward": ["torch.autograd.backward"],
     "launcher/own_updates.py: torch.autograd.grad": ["torch.autograd.grad"],
-    "launcher/trainers.py: kind.__init__": ["ModelCheckpoint", "CSVLogger", "TensorBoardLogger"],
+    "launcher/own_updates.py: torch.serialization.save": ["torch.serialization.save"],
+    "launcher/reporting.py: kind.*": ["TrainingArguments.__post_init__", "TrainerState.init_training_references"],
+    "launcher/reporting.py: kind.__init__": ["TensorBoardLogger", "WandbCallback"],
+    "launcher/trainers.py: kind.__init__": ["ModelCheckpoint", "CSVLogger"],
     "launcher/trainers.py: module.Trainer.train": ["transformers.Trainer.train"],
     "launcher/trainers.py: module.TrainingArguments.__post_init__": ["TrainingArguments.__post_init__"],
     "launcher/trainers.py: package.Trainer.fit": ["lightning.Trainer.fit"],
@@ -135,6 +146,14 @@ def test_source_replaces_only_the_listed_functions():
     texts = {path.relative_to(ROOT).as_posix(): path.read_text("utf-8") for path in ROOT.rglob("*.py")}
     targets = {f"{name}: {target}" for name, text in texts.items() for target in find_replacements(text)}
     assert targets - OTHERS == REPLACED.keys()
+
+
+def test_manual_names_each_library_that_the_boot_files_patch(monkeypatch):
+    monkeypatch.setattr(os, "environ", {})
+    manual = MANUAL.read_text("utf-8")
+    libraries = {name.partition(".")[0] for name in anabranch_publishing.silence_site()} - {"lightning_fabric"}
+    writers = {f"{module}.{name}" for module, (name, _) in anabranch_files._NATIVE_WRITERS.items()}
+    assert [name for name in {*libraries, *writers, *os.environ} if name.lower() not in manual.lower()] == []
 
 
 def test_manual_names_each_of_them():

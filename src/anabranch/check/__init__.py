@@ -4,14 +4,13 @@
     course.py    the sequence of those steps, and the report
     comparer.py  the steps that compare one batch with its parts
     evidence.py  the distances that these give, and the verdict
-    timing.py    the steps that time the shares of equal machines
     noise.py     random draws that give each example the same numbers in a whole batch and in a part
     shift.py     weights that have moved from their start
     sketches.py  the digests and sketches of a program's fingerprint
     findings.py  the cause and the remedy of a difference
     feed.py      the feed that leads a user's loop or a trainer through the steps
-    files.py     the protection of the user's older files
     patches.py   the changes to torch, which end with the process
 
+`launcher/boot/anabranch_files.py` protects the user's files.
 `training/checking.py` takes the same course with Anabranch's own trainer.
 """

@@ -13,7 +13,6 @@ from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from itertools import islice
-from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 import torch
@@ -21,7 +20,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from anabranch.check.course import Course, end_for_counted_batches
-from anabranch.check.files import protect_files
 from anabranch.check.findings import explain_loop, explain_microbatches, explain_trainer
 from anabranch.check.noise import NoiseAligner
 from anabranch.check.patches import replace_saving, stop_schedulers, watch_losses, without_dropout
@@ -37,7 +35,6 @@ from anabranch.feed.source import ExampleSource
 from anabranch.feed.split_feed import SplitFeed
 from anabranch.hosted.check_report import TOO_FEW_STEPS, CheckedJob
 from anabranch.hosted.measurements import Measurements
-from anabranch.hosted.site import HostedSite, process
 from anabranch.models.state import preserving
 from anabranch.models.trial import without_compiling
 from anabranch.objectives.comparison import Comparison
@@ -131,7 +128,6 @@ class CheckedFeed(SplitFeed):
             watch_losses(self._note_loss)
             stop_schedulers()
             replace_saving(self._skip_saving)
-            protect_files(process.began, Path(HostedSite.read().receipts), self._end_before_loss)
         return loader
 
     def _keeps_order(self, source: ExampleSource, recipe: Recipe) -> bool:  # noqa: ARG002
@@ -149,18 +145,10 @@ class CheckedFeed(SplitFeed):
         super().note_clipping(is_early=is_early, needs_scaler=needs_scaler)
         self._clips_last = self._clips_last is not False and not (is_early or needs_scaler)
 
-    def _end_if_known(self) -> None:
+    def _skip_saving(self) -> None:
         if self.course.has_verdict and not self.course.comparer.is_trying:
             self.course.end()
-
-    def _skip_saving(self) -> None:
-        self._end_if_known()
         self.course.note_missing_file()
-
-    def _end_before_loss(self, path: Path) -> None:
-        self._end_if_known()
-        cause = f"The program was about to delete or replace {path}, before any batch had been compared."
-        self.course.give_up(cause, "Move that away, or let the program write elsewhere.")
 
     def end_with_loop(self, error: BaseException | None) -> None:
         """End the check if its loop has ended without an `error`, because the program is about to save its model."""

@@ -97,4 +97,5 @@ def replace_saving(on_save: Callable[[], None]) -> None:
             on_save()
 
     torch.save = save_in_memory
+    torch.serialization.save = save_in_memory  # Pickle looks for it by this name.
     safetensors.torch.serialize_file = lambda *_, **__: on_save()  # type: ignore[attr-defined]

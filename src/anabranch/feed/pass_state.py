@@ -163,19 +163,39 @@ def _parse(text: str) -> Any:
     return json.loads(zlib.decompressobj().decompress(base64.b64decode(text), _MAX_BYTES))
 
 
-def _repeat_draws(earlier: str, now: str, state: str) -> str | None:
-    """Return `state` after the few draws that lead torch's generator from `earlier` to `now`, or None if none do."""
+def count_draws(earlier: Tensor) -> int:
+    """Return the draws of torch's generator since its `earlier` state, or 0 if there were more than a few."""
+    return _count_draws(earlier.numpy().tobytes().hex(), _read(torch.default_generator)) or 0
+
+
+def skip_draws(count: int) -> None:
+    """Advance torch's generator as another site's `count_draws` tells."""
+    _draw(torch.default_generator, min(count, _MAX_DRAWS))
+
+
+def _draw(generator: torch.Generator, count: int) -> Tensor:
+    return torch.randint(1 << 16, [count], generator=generator, device="cpu")  # Each takes one word of 32 bits.
+
+
+def _restore(state: str) -> torch.Generator:
     generator = torch.Generator()
+    _write(generator, state)
+    return generator
 
-    def draw(start: str, count: int) -> Tensor:
-        _write(generator, start)
-        return torch.randint(1 << 16, [count], generator=generator, device="cpu")  # Each takes one word of 32 bits.
 
-    windows = draw(earlier, _MAX_DRAWS + _MATCHED_DRAWS).unfold(0, _MATCHED_DRAWS, 1)
-    counts = (windows == draw(now, _MATCHED_DRAWS)).all(1).nonzero()
-    if not len(counts):
+def _count_draws(earlier: str, now: str) -> int | None:
+    """Return the few draws that lead torch's generator from `earlier` to `now`, or None if none do."""
+    windows = _draw(_restore(earlier), _MAX_DRAWS + _MATCHED_DRAWS).unfold(0, _MATCHED_DRAWS, 1)
+    counts = (windows == _draw(_restore(now), _MATCHED_DRAWS)).all(1).nonzero()
+    return int(counts[0]) if len(counts) else None
+
+
+def _repeat_draws(earlier: str, now: str, state: str) -> str | None:
+    """Return `state` after the draws that `_count_draws` finds, if it does."""
+    if (count := _count_draws(earlier, now)) is None:
         return None
-    draw(state, int(counts[0]))
+    generator = _restore(state)
+    _draw(generator, count)
     return str(_read(generator))
 
 

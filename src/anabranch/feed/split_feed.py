@@ -320,6 +320,11 @@ class SplitFeed(Feed):
         self._say(text)
         return self._make_loader(order)
 
+    @property
+    def needs_same_data(self) -> bool:
+        """Whether the job admits only sites with its own examples, as a hosted one does by default."""
+        return bool(self._get_stored().checksum & NEEDS_SAME_DATA)
+
     def _get_stored(self) -> Recipe:
         return Recipe(*self.state.flatten().tolist())
 

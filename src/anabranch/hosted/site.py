@@ -3,7 +3,6 @@
 import json
 import os
 import sys
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
@@ -13,10 +12,21 @@ from typing import Any, Literal, NamedTuple
 from anabranch.errors import StorageError, UsageError
 from anabranch.utils.files import write_json
 from anabranch.utils.launch_info import HOSTED, get_launcher_rank, is_hosted
-from anabranch.utils.platforms import delete_tree
+from anabranch.utils.platforms import delete_file, delete_tree
 
 Event = Literal[
-    "python", "joined", "refused", "checked", "lacks seeds", "counts batches", "unfinished", "unsaved", "other data"
+    "python",
+    "joined",
+    "refused",
+    "checked",
+    "lacks seeds",
+    "counts batches",
+    "unfinished",
+    "unsaved",
+    "other data",
+    "skipped",
+    "late",
+    "pretended",
 ]
 
 NOT_JOINED = 3
@@ -43,7 +53,10 @@ _FORMAT = 1  # of the site's notes
 _KEPT_CHECKPOINTS = 10
 _BEGUN = "begun-"
 _ENDED = "ended-"
-_LEFTOVERS = "leftovers"
+_REASON = "reason"
+_REPLACED_OUTPUTS = "replaced outputs"
+_CREATED = "created"  # `boot/anabranch_files.py` writes this.
+_SEED = "ANABRANCH_SEED"  # `boot/anabranch_seeds.py` sets this.
 _VARIABLES = "variables"  # `boot/sitecustomize.py` writes this and the next.
 _MISSING = "missing"
 
@@ -59,6 +72,8 @@ class HostedSite:
         receipts: A temporary folder of this start, with a file for each `Event`.
         run_name: The name of the run directory of `anabranch train`, unless it has --out.
         is_first: Whether the site defines the job. Any other waits for that, and adopts its strategy.
+        publishes: Whether it may upload to a hub and report to trackers.
+        has_host: Whether it has joined the coordinator of `anabranch host`, which has that one's results.
         strategy: The launcher's --strategy.
         split_batches: Whether the first site's job divides its batches.
         start_sites: The number of sites for which the job waits at its start.
@@ -83,6 +98,8 @@ class HostedSite:
     receipts: str
     run_name: str
     is_first: bool = False
+    publishes: bool = False
+    has_host: bool = False
     strategy: str | None = None
     split_batches: bool = True
     start_sites: int | None = None
@@ -115,6 +132,11 @@ class HostedSite:
         """The job's two seeds as its sites publish them, if it has any."""
         return None if self.seed is None else [str(self.seed), str(self.hash_seed)]
 
+    @property
+    def process_seed(self) -> int | None:
+        """The seed that this process has got. A child of the script has another than the job's."""
+        return json.loads(os.environ[_SEED])[0] if _SEED in os.environ else self.seed
+
     def ask_for_restart(self, seed_texts: Sequence[str]) -> None:
         """Tell the launcher that the command must begin again with the job's seeds, which have these `seed_texts`."""
         write_json(Path(self.folder, SEEDS), {"format": 1, "seed": int(seed_texts[0]), "hash_seed": seed_texts[1]})
@@ -134,6 +156,18 @@ class HostedSite:
         """Return whether `event` has happened in any process of the command."""
         return Path(self.receipts, event).exists()
 
+    def leave_reason(self, message: str, lines: str = "") -> None:
+        """Tell the launcher the `message` and the `lines` to copy with which this process ends, unless another has."""
+        with suppress(OSError), Path(self.receipts, _REASON).open("x", encoding="ascii") as file:
+            json.dump([os.getpid(), message, lines], file)
+
+    def read_reason(self) -> tuple[int, str, str] | None:
+        """Return the ID of the process that has called `leave_reason`, and its arguments."""
+        with suppress(OSError, ValueError):
+            pid, message, lines = json.loads(Path(self.receipts, _REASON).read_bytes())
+            return pid, message, lines
+        return None
+
     def move_output(self, folder: str | os.PathLike[str]) -> str:
         """Return the site's own counterpart of the tool's output `folder`."""
         if self.check:
@@ -149,10 +183,8 @@ class HostedSite:
         if folder.is_relative_to(self.receipts):
             return str(folder)
         process.outputs.append(str(folder.resolve()))
-        for path in (folder.resolve(), *folder.resolve().parents):
-            if path in process.made_folders:  # The tool has written there before it made its trainer.
-                with Path(self.receipts, _LEFTOVERS).open("a", encoding="ascii") as file:
-                    file.write(json.dumps([str(path), path == folder.resolve()]) + "\n")
+        with Path(self.receipts, _REPLACED_OUTPUTS).open("a", encoding="ascii") as file:
+            file.write(json.dumps(str(folder.resolve())) + "\n")
         return str(Path(self.receipts, "output", folder.resolve().name))
 
     def list_read_variables(self) -> list[str]:
@@ -168,11 +200,20 @@ class HostedSite:
         return []
 
     def delete_leftovers(self) -> None:
-        """Delete the output folders that a checked command has itself created, and those around them if empty."""
+        """Delete what a checked command has created once it trained, and what a tool has put in its output before."""
+        created = dict[Path, bool]()
+        for note in Path(self.receipts, _CREATED).glob("*"):
+            with suppress(ValueError):  # Its process has been killed.
+                name, is_late = json.loads(note.read_bytes())
+                created[Path(name)] = is_late or self.has_receipt("pretended")
         with suppress(FileNotFoundError):
-            for path, is_output in map(json.loads, Path(self.receipts, _LEFTOVERS).read_bytes().splitlines()):
-                with suppress(OSError):
-                    (delete_tree if is_output else Path.rmdir)(Path(path))
+            for output in map(Path, map(json.loads, Path(self.receipts, _REPLACED_OUTPUTS).read_bytes().splitlines())):
+                if output in created:
+                    delete_tree(output, ignore_errors=True)
+                created |= {folder: True for folder in output.parents if folder in created}
+        for path in sorted((path for path, is_leftover in created.items() if is_leftover), reverse=True):
+            with suppress(OSError):  # A folder may have other files.
+                (Path.rmdir if path.is_dir() and not path.is_symlink() else delete_file)(path)
 
     def read_note(self, name: str, number: int = 0) -> Any:
         """Return what any start has noted as `name` for the present training or that with `number`, or None."""
@@ -187,6 +228,20 @@ class HostedSite:
     def copies(self) -> Path:
         """The folder in which the site saves the process's present job, if its program has no place for that."""
         return Path(self.folder, COPIES, f"training-{process.job_number}")
+
+    def get_final_path(self, number: int = 0) -> Path:
+        """Return the file for the result of the present training, or of that with `number`."""
+        return Path(self.folder, COPIES, f"final-{number or process.job_number}.safetensors")
+
+    def forget_last_final(self) -> None:
+        """Delete the result of the latest training that has begun here, which an edited script may train further."""
+        latest = max(self._list_saved_notes(), default=0)
+        for path in Path(self.folder, COPIES).glob("final-*.safetensors"):
+            if int(path.stem.partition("-")[2]) >= latest:
+                delete_file(path)
+
+    def _list_saved_notes(self) -> dict[int, Path]:
+        return {int(x): path for path in Path(self.folder).glob("saved-*.json") if (x := path.stem[6:]).isdecimal()}
 
     def read_outputs(self) -> dict[str, Any] | None:
         """Return the job's "paths", and its "rule", which --new makes "set aside". A stored job may lack both."""
@@ -219,7 +274,7 @@ class HostedSite:
 
     def read_saved(self) -> "Saved | None":
         """Return the last checkpoint of the site's latest training, or None if its program does not tell."""
-        notes = {int(x): path for path in Path(self.folder).glob("saved-*.json") if (x := path.stem[6:]).isdecimal()}
+        notes = self._list_saved_notes()
         match _read_note(notes[max(notes)]) if notes else None:
             case [int() as step, str() as path]:
                 checkpoint = self._find_path(path)
@@ -296,11 +351,9 @@ class _Process:
         has_trained: Whether an earlier call of `spread` has returned. A check sees only the first.
         launcher_options: The launcher's `SiteOptions`, for as long as it is inside `spread`.
         open_sites: The number of its loops and runs that have joined the job, and not yet ended.
-        made_folders: The folders that it has created during a check.
         outputs: The output folders that a check has replaced.
         own_strategy: The strategy that a checked script has named, if any.
         own_compress: The codec that it has named, if any.
-        began: The time at which it has loaded Anabranch.
         on_clip: Function that makes the clipping calls of a user's own loop, while that is a site.
         on_save: Function that gets what such a script saves in a file, from then on.
         earlier_files: The launcher's `EarlierFiles`, if the script has been resumed.
@@ -312,11 +365,9 @@ class _Process:
     has_trained: bool = False
     launcher_options: Any = None
     open_sites: int = 0
-    made_folders: set[Path] = field(default_factory=set)
     outputs: list[str] = field(default_factory=list)
     own_strategy: str = ""
     own_compress: str = ""
-    began: float = field(default_factory=time.time)
     on_clip: Callable[[ClipCall], Any] | None = None
     on_save: Callable[[object], None] | None = None
     earlier_files: Any = None
@@ -396,6 +447,11 @@ def note_unsaved() -> None:
     """Tell the launcher, if this process has one, that a checkpoint has failed."""
     if is_hosted():
         HostedSite.read().leave_receipt("unsaved")
+
+
+def may_publish() -> bool:
+    """Return whether this process may report to trackers. Of a hosted job, only the host's does."""
+    return not is_hosted() or HostedSite.read().publishes
 
 
 def list_former_hosts() -> Sequence[str]:

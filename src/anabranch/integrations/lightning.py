@@ -109,7 +109,7 @@ class SpreadCallback(Callback):
         adapter = LightningAdapter(trainer, module, self._loaded, self._first_pass)
         self._loaded = None
         self._attachment = attach(adapter, self._settings)
-        self.replica = self._attachment.replica
+        self.replica = self._attachment.replica if self._attachment else None
 
     def on_train_batch_end(self, trainer: Trainer, _module: LightningModule, outputs: Any, *_: Any) -> None:
         """Pass the training loss on to the job's status, as often as the trainer logs."""

@@ -3,7 +3,7 @@
 import inspect
 import math
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import transformers
 from transformers import Trainer, TrainerCallback
@@ -22,7 +22,9 @@ from anabranch.integrations.frameworks.attachment import (
     make_wrong_callback_error,
     names_sites,
 )
+from anabranch.integrations.frameworks.evaluator import Evaluator
 from anabranch.integrations.frameworks.joined import JoinedTrainer, Length, count_steps
+from anabranch.integrations.frameworks.transformers.course import TrainerCourse, skip_training
 from anabranch.integrations.frameworks.transformers.patches import TrainingCall, get_state_path, patch_trainer
 from anabranch.integrations.frameworks.transformers.site import TrainerSite
 from anabranch.integrations.frameworks.transformers.split import TrainerSplit
@@ -31,6 +33,9 @@ from anabranch.loop.interface import Spread
 from anabranch.loop.progress import LoopProgress
 from anabranch.strategies.registry.parser import StrategyLike
 from anabranch.utils.framework_compat import RUN_EPOCH
+
+if TYPE_CHECKING:
+    from anabranch.loop.site.finals import Final
 
 __all__ = ["SpreadCallback"]
 
@@ -110,7 +115,7 @@ class SpreadCallback(TrainerCallback):
         self._site = None
         self._attachment = attach(adapter, self._settings)
         self._site = adapter.site
-        self.replica = self._attachment.replica
+        self.replica = self._attachment.replica if self._attachment else None
 
 
 class TrainerAdapter(Adapter):
@@ -145,6 +150,7 @@ class TrainerAdapter(Adapter):
         self.rank = args.process_index
         self.checkpoint = self._call.checkpoint if trainer.state.global_step else None
         self.resumes = self.checkpoint is not None
+        self.steps = trainer.state.global_step
 
     def make_offer(self) -> SiteOffer:
         args = self._trainer.args
@@ -154,6 +160,9 @@ class TrainerAdapter(Adapter):
         batch = getattr(self._loader, "total_batch_size", None) if has_batch else None
         examples = min(batch or math.inf, args.train_batch_size * args.world_size) * args.gradient_accumulation_steps
         return SiteOffer(length, int(examples), self._processor, is_half=bool(args.bf16 or args.fp16))
+
+    def offer_course(self, progress: LoopProgress) -> None:
+        self._evaluator = Evaluator(progress, TrainerCourse(self._trainer, self._call.trial))
 
     def read_state(self, rank: int) -> bytes | None:
         path = get_state_path(self.checkpoint, rank) if self.checkpoint else None
@@ -170,7 +179,10 @@ class TrainerAdapter(Adapter):
         self._split.take_share(attachment, job, feed)
 
     def follow_job(self, attachment: Attachment, job: JoinedTrainer) -> None:
-        self.site = TrainerSite(attachment, job, self._call, self._loader, self._split)
+        self.site = TrainerSite(attachment, job, self._evaluator, self._call, self._loader, self._split)
+
+    def skip(self, final: "Final") -> None:
+        skip_training(self._call, final.steps, final.course)
 
 
 def _find_training_call() -> TrainingCall:

@@ -1,9 +1,12 @@
 """The round that closes a job, in which the sites compare their whole modules and make them equal."""
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import cast
 
+import safetensors.torch
+import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
@@ -11,13 +14,15 @@ from anabranch.comm.tensors import hash_tensors
 from anabranch.job.last_bits import Correction, apply_corrections, exchange_corrections
 from anabranch.job.site_state import SiteState
 from anabranch.job.site_statistics import SiteStatistics
-from anabranch.sites import Arrival, Membership, Mesh, Proposal, SiteProcesses, get_name
+from anabranch.sites import Arrival, LinkError, Membership, Mesh, Proposal, Route, SiteProcesses, get_name
 from anabranch.strategies.sync.equalizing import Entry, Equalized, combine_checksums, equalize
 from anabranch.utils.formatting import escape_unprintable, format_name_list
 from anabranch.utils.notices import notice
 from anabranch.utils.status import announce
+from anabranch.utils.tensorfile import serialize_tensors
 
 _MAX_NAMES = 4
+_SLACK_BYTES = 16 << 20
 
 
 class Closing:
@@ -104,6 +109,46 @@ class Closing:
                 "models may differ. Make such a change at all sites, or after finish().",
                 changed,
             )
+
+    def fetch_from_first(
+        self, rank: Sequence[float], read: Callable[[], Mapping[str, Tensor]]
+    ) -> dict[str, Tensor] | None:
+        """After the closing round, return what the site with the lowest `rank` can `read`.
+
+        Return {} if this site's rank is as low, and None if a site or a link has failed.
+        """
+        membership = self._membership
+        last = membership.last
+        if last is None or len(last.weights) == 1:
+            return {}
+        own = {str(place): x for place, x in enumerate(rank)}
+        answers = membership.board.gather("rank", last.step, own, is_binding=True)
+        ranks = {name: [answer.get(place, math.inf) for place in own] for name, answer in answers.items()}
+        if len(ranks) < len(last.weights):
+            return None if any(each != list(rank) for each in ranks.values()) or not ranks else {}
+        first = min(ranks, key=ranks.__getitem__)
+        if all(each == ranks[first] for each in ranks.values()):
+            return {}
+        content = bytearray(serialize_tensors(read()) if first == membership.name else b"")
+        received = membership.exchange_after_end(partial(self._broadcast, content, first))
+        membership.board.gather("rank", last.step, {})  # A site that left now could cut off its last message.
+        if ranks[first] == list(rank):
+            return {}
+        return None if received is None else safetensors.torch.load(received.numpy().tobytes())
+
+    def _broadcast(self, content: bytearray, sender: str, mesh: Mesh) -> Tensor:
+        root = list(map(get_name, mesh.sites)).index(sender)
+
+        def broadcast(route: Route) -> Tensor:
+            size = torch.tensor([len(content)], device="cpu")
+            route.link.broadcast(size, root)
+            if not 0 < size <= 2 * self._state.max_bytes + _SLACK_BYTES:
+                raise LinkError(f"{sender} has offered {int(size):,} bytes, which this model cannot have.")
+            x = torch.frombuffer(content or bytearray(int(size)), dtype=torch.uint8)
+            route.link.broadcast(x, root)
+            return x
+
+        return mesh.map(broadcast)[0]
 
     def _equalize(self, entries: Mapping[str, Entry], mesh: Mesh) -> Equalized:
         return mesh.map(lambda route: equalize(cast(Communicator, route.link), entries, self._weight))[0]

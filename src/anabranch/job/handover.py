@@ -18,6 +18,7 @@ SHARED_OPTIMIZER = "shared optimizer."
 """The prefix of the optimizer's tensors, which a newcomer to exact steps finds among those of its restored task."""
 
 _MODULE = "module state."
+_COURSE = "course."
 _LOOP = "loop state"
 
 
@@ -53,6 +54,7 @@ class Handover(NamedTuple):
                 del replicated[name]
         replicated |= optimizer
         others = {_MODULE + name: x for name, x in self.state.export().items()}
+        others |= {_COURSE + name: x for name, x in self.loop.export_course().items()}
         if loop := self.loop.describe():
             others[_LOOP] = extra_state.encode(_LOOP, loop)
         tensors = {**replicated, **others, **self.loop.place.context}
@@ -60,8 +62,8 @@ class Handover(NamedTuple):
 
     def merge(self, received: dict[str, Tensor]) -> dict[str, Tensor]:
         """Load what the task does not hold of the `received` tensors. Return the rest, with this site's own."""
-        names = [name for name in received if name.startswith(_MODULE)]
-        self.state.adopt({name.removeprefix(_MODULE): received.pop(name) for name in names})
+        self.state.adopt(_take_part(received, _MODULE))
+        self.loop.receive_course(_take_part(received, _COURSE))
         if _LOOP in received:
             self.loop.receive(extra_state.decode(received.pop(_LOOP), torch.device("cpu")))
         state = self.task.state(settle=False)
@@ -88,3 +90,8 @@ class Handover(NamedTuple):
         for number, span in enumerate(self.spans):
             spans[f"optimizer.{first + number}.momentum_buffer"] = span
         return {name: span for name, span in spans.items() if name in tensors}
+
+
+def _take_part(tensors: dict[str, Tensor], prefix: str) -> dict[str, Tensor]:
+    """Remove the `tensors` whose names have that `prefix`, and return them without it."""
+    return {name.removeprefix(prefix): tensors.pop(name) for name in list(tensors) if name.startswith(prefix)}

@@ -57,6 +57,13 @@ class SiteLoop:
     def receive(self, description: Mapping[str, Any]) -> None:
         """Take such a `description` from the site whose state this one has received."""
 
+    def export_course(self) -> Mapping[str, Tensor]:
+        """Return what a trainer has learned from its evaluations, with its best weights. Collective."""
+        return {}
+
+    def receive_course(self, course: Mapping[str, Tensor]) -> None:
+        """Take such a `course` from the site whose state this one has received."""
+
     def read_place(self, step: int) -> LoopPlace:  # noqa: ARG002
         """Return the loop's place for the round at `step`, which now begins."""
         return LoopPlace()

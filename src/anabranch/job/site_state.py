@@ -5,6 +5,7 @@ sharded tensor travels whole, so the sites may differ in both.
 """
 
 from collections.abc import Collection, Mapping
+from itertools import compress
 from typing import Any, Protocol
 
 import torch
@@ -75,6 +76,19 @@ class SiteState:
     def export(self) -> dict[str, Tensor]:
         """Return the tensors that a newcomer needs."""
         return {name: each.value.detach() for name, each in self.describe().items() if each.checksum}
+
+    def collect_result(self) -> dict[str, Tensor]:
+        """Return all but the constants in the site's first process. Sharded tensors go to the host one at a time."""
+        self.find_changed_parameters()
+        entries = self._list_entries()
+        has_changed = self._processes.max(*(name not in self._constants for name in entries))
+        result = {}
+        for name in compress(entries, has_changed):
+            value = entries[name].value.detach()
+            whole = to_whole(value).cpu() if is_dtensor(value) else value
+            if self._processes.rank == 0:
+                result[name] = whole
+        return result
 
     def describe(self, *, with_trained: bool = False) -> dict[str, Entry]:
         """Return the whole module for `equalize`.

@@ -7,7 +7,7 @@
     folder.py          the hidden folder with the jobs, keys and logs
     coordinator.py     the coordinator of `host`, and its addresses
     command.py         one running command and its tree of processes
-    boot/, hooks.py, trainers.py   the code that runs inside those processes
+    boot/, hooks.py, trainers.py, reporting.py   the code that runs inside those processes
 
 The launcher's own process imports neither torch nor tyro. It only hands a `HostedSite` to the command, whose trainer is
 attached by the `SpreadCallback` that a user could have added.

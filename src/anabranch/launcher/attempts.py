@@ -11,6 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 from anabranch.hosted.site import STATE_FOLDER, HostedSite
@@ -26,11 +27,9 @@ class EarlierFiles:
 
     def watch(self) -> None:
         """Keep any visible file of the working folder aside before Python opens it for writing or renames over it."""
-        builtins.open = io.open = self._wrap(io.open, lambda file, mode="r", *_, **__: "w" in mode and file)
+        builtins.open = io.open = self._wrap(io, "open", lambda file, mode="r", *_, **__: "w" in mode and file)
         for name in ("rename", "replace"):
-            setattr(
-                os, name, self._wrap(getattr(os, name), lambda src, dst, **places: not places and src != dst and dst)
-            )
+            setattr(os, name, self._wrap(os, name, lambda src, dst, **places: not places and src != dst and dst))
 
     def keep(self, target: object, *, is_model: bool = False) -> None:
         """Copy the file at `target` aside if it is an earlier one. One that `is_model` may lie anywhere."""
@@ -52,10 +51,13 @@ class EarlierFiles:
                 shutil.copy2(path, copy)
                 say(f"The script replaces {target}. The earlier file is now {copy}.")
 
-    def _wrap(self, function: Callable[..., Any], find_target: Callable[..., object]) -> Any:
+    def _wrap(self, module: ModuleType, name: str, find_target: Callable[..., object]) -> Any:
+        function = getattr(module, name)
+
         @wraps(function)
         def keep_and_call(*args: Any, **keywords: Any) -> Any:
             self.keep(find_target(*args, **keywords))
             return function(*args, **keywords)
 
+        keep_and_call.__module__ = module.__name__  # Pickle looks for it there.
         return keep_and_call

@@ -25,7 +25,7 @@ _REMEDIES = {
     "name 'anabranch' is not defined": "Add the line `import anabranch` to the script.",
 }
 _SHOWN_CHARACTERS = 120
-_QUIET = {"WANDB_MODE": "disabled", "PYTHONUNBUFFERED": "1"}
+_UNBUFFERED = {"PYTHONUNBUFFERED": "1"}
 
 
 class CheckFailed(Exception):
@@ -85,7 +85,9 @@ def run_check(
         log = Path(temporary, "output.log")
         output = undo.enter_context(log.open("wb"))
         undo.enter_context(signals.forwarding())
-        command = undo.enter_context(closing(Command(words, hosted, {**_QUIET, **(environment or {})}, output, folder)))
+        command = undo.enter_context(
+            closing(Command(words, hosted, _UNBUFFERED | dict(environment or {}), output, folder))
+        )
         hosted = command.hosted
         signals.add(command)
         with closing(ProgressLine()) as line:
@@ -131,6 +133,7 @@ def _explain_failure(command: Command, code: int, progress: Progress, log: Path)
         when = progress.doing and f" while the check was {progress.doing}"
         say(f"The command has ended{when}. Its output ends with:")
         show_last_lines(log)
+    command.repeat_reason()
     remedies = [remedy for error, remedy in _REMEDIES.items() if error in last_line]
     if code and progress.part and not (is_refused or remedies):
         remedies.append(_describe_part(*progress.part))

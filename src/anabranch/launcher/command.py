@@ -164,6 +164,7 @@ class Command:
         self.is_stopping = False
         self._undo = ExitStack()
         self._undo.callback(delete_tree, Path(self.hosted.receipts), ignore_errors=True)
+        hosted.forget_last_final()
         paths = os.pathsep.join(filter(None, [str(_BOOT), os.environ.get("PYTHONPATH")]))
         if hosted.hash_seed:
             environment = {**environment, "PYTHONHASHSEED": hosted.hash_seed}
@@ -262,13 +263,20 @@ class Command:
             "the launcher inside any container."
         )
 
+    def repeat_reason(self) -> None:
+        """Show again why Anabranch has ended an inner process. A program such as torchrun has printed more since."""
+        if (reason := self.hosted.read_reason()) and reason[0] != self.pid:
+            say(reason[1])
+            if reason[2]:
+                print(reason[2], file=sys.stderr, flush=True)
+
     def find_exit_code(self, code: int) -> int:
         """Return the launcher's exit code after the command's `code`, and say why if they differ."""
         if code:
             return code
         if self.hosted.has_receipt("refused"):
             return 2
-        if self.hosted.has_receipt("joined"):
+        if self.has_joined or self.hosted.has_receipt("skipped"):
             return 0
         say(f"The command has ended without joining the job. {self._explain_absence()}")
         return NOT_JOINED

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.launcher.folder import JobFolder, JobRecord, locking, save_token
+from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder, locking, save_token
 from anabranch.launcher.lines import append_to_log
 from anabranch.sites import (
     DEFAULT_PORT,
@@ -47,15 +47,18 @@ def find_listening_address(address: str) -> str:
 
 
 class HostCoordinator:
-    """The coordinator of the job in `folder`. An earlier `host` of that job may still run it for the other sites.
+    """The coordinator of the job in `folder`, whose host has its `own` site.
+
+    An earlier `host` of that job may still run it for the other sites.
 
     Attributes:
         environment: The variables with which this machine's sites find its private socket, if it has one.
     """
 
-    def __init__(self, folder: JobFolder) -> None:
+    def __init__(self, folder: JobFolder, own: SiteFolder) -> None:
         self.environment = dict[str, str]()
         self._folder = folder
+        self._own = own
         self._undo = ExitStack()
         self._server: RelayServer | None = None
         self._log = self._undo.enter_context(closing(JobLog()))
@@ -78,6 +81,7 @@ class HostCoordinator:
             self._server = undo.enter_context(
                 closing(RelayServer(listener, keys, self._folder.read_shared, local_listener))
             )
+            self._server.reports.find_final = self._own.describe("").get_final_path
             self._undo.enter_context(undo.pop_all())
         hosts = _list_own_hosts(has_ipv6=":" in host) if ip_address(host).is_unspecified else [host]
         invited = record.address or f"{','.join(map(format_host, hosts))}:{port}"

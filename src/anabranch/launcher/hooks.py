@@ -4,9 +4,7 @@ A loop of the user's own also shows when it clips and saves, so that three lines
 right after its library's import, since a script may import the functions by name.
 """
 
-import os
 import sys
-import warnings
 from collections.abc import Callable
 from functools import cache, wraps
 from pathlib import Path
@@ -19,7 +17,7 @@ from anabranch.hosted.site import NOT_JOINED, ClipCall, HostedSite, process
 from anabranch.launcher.attempts import EarlierFiles
 from anabranch.launcher.lines import append_to_log, say
 from anabranch.utils.launch_info import get_launcher_rank
-from anabranch.utils.notices import Notice
+from anabranch.utils.notices import set_notice_printer
 from anabranch.utils.platforms import interrupt_on_console_close
 from anabranch.utils.status import set_default_printer
 
@@ -42,8 +40,6 @@ def patch_module(module: ModuleType) -> None:
         if hosted.attempt:
             process.earlier_files = EarlierFiles(hosted)
             process.earlier_files.watch()
-        if hosted.check:
-            _note_new_folders()
         if not hosted.allows_other_steps:
             from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -53,7 +49,7 @@ def patch_module(module: ModuleType) -> None:
 
             watch_updates(_refuse_own_updates)
         return
-    from anabranch.launcher import trainers
+    from anabranch.launcher import reporting, trainers
 
     if module.__name__ == "safetensors.torch":
         patch_safetensors()
@@ -63,26 +59,17 @@ def patch_module(module: ModuleType) -> None:
         trainers.patch_trainer(module, hosted, refuse)
     elif module.__name__ == "transformers.training_args":
         trainers.patch_training_arguments(module, hosted)
-    else:
+    elif module.__name__ != "transformers.integrations.integration_utils":
         trainers.patch_lightning(module, hosted, refuse)
-
-
-def _note_new_folders() -> None:
-    """Keep track of the folders that the process creates, so that a check can take back a tool's early output."""
-    make = os.mkdir
-
-    @wraps(make)
-    def make_and_note(path: Any, *args: Any, **keywords: Any) -> None:
-        make(path, *args, **keywords)
-        if keywords.get("dir_fd") is None:
-            process.made_folders.add(Path(os.fsdecode(path)).resolve())
-
-    os.mkdir = make_and_note
+    if not hosted.publishes:
+        reporting.silence_trainer(module)
 
 
 def refuse(message: str, lines: str = "", code: int = 2) -> NoReturn:
     """End the process with `message` and some `lines` to copy. A tool could catch an `Exception`, and train on."""
-    HostedSite.read().leave_receipt("refused")
+    hosted = HostedSite.read()
+    hosted.leave_receipt("refused")
+    hosted.leave_reason(message, lines)
     if get_launcher_rank() == 0:
         say(message)
         if lines:
@@ -120,7 +107,6 @@ def _route_messages() -> None:
     """Show Anabranch's status, notices and errors as plain lines. The user did not write the code that calls it."""
     log = Path(HostedSite.read().folder, "site.log")
     shown = set[str]()
-    show_warning = warnings.showwarning
     show_error = sys.excepthook
 
     def report(message: str) -> None:
@@ -128,17 +114,16 @@ def _route_messages() -> None:
             say(message)
             append_to_log(log, message)
 
-    def show_notice(message: Warning | str, category: type[Warning], *args: Any, **keywords: Any) -> None:
-        if not issubclass(category, Notice):
-            show_warning(message, category, *args, **keywords)
-        elif str(message) not in shown:
-            shown.add(str(message))
+    def show_notice(message: str) -> None:
+        if message not in shown:
+            shown.add(message)
             report(f"note: {message}")
 
     def show_own_error(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
         if isinstance(error, AnabranchError):
             say(str(error))
             append_to_log(log, str(error))
+            HostedSite.read().leave_reason(str(error))
         elif isinstance(error, KeyboardInterrupt):  # Ctrl-C is the usual way to stop a site, and no crash.
             for line in "".join(format_exception(error)).splitlines():
                 append_to_log(log, line)
@@ -148,7 +133,7 @@ def _route_messages() -> None:
             show_error(kind, error, traceback)
 
     set_default_printer(report)
-    warnings.showwarning = show_notice
+    set_notice_printer(show_notice)
     sys.excepthook = show_own_error
 
 
@@ -161,7 +146,7 @@ def patch_torch() -> None:
     utils.clip_grad_value_ = _watch_clipping(utils.clip_grad_value_, "clip_value")
     utils.clip_grad.clip_grad_norm_ = utils.clip_grad_norm_
     utils.clip_grad.clip_grad_value_ = utils.clip_grad_value_
-    torch.save = _watch_saving(torch.save)
+    torch.save = torch.serialization.save = _watch_saving(torch.save)  # Pickle looks for it by its second name.
 
 
 def patch_safetensors() -> None:

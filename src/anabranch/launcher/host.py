@@ -37,7 +37,7 @@ from anabranch.launcher.offering import change_offer, check_length, check_secret
 from anabranch.launcher.resuming import add_progress, ask_to_resume, await_other_sites, describe_resumption
 from anabranch.launcher.sending import check_sent
 from anabranch.launcher.snapshot import hash_unsent, list_changes, write_snapshot
-from anabranch.launcher.succession import check_no_stranded_site, take_over
+from anabranch.launcher.succession import ask_to_publish, check_no_stranded_site, take_over
 from anabranch.launcher.verdict import describe_result, find_result, find_step_kind
 from anabranch.sites import (
     Reports,
@@ -115,6 +115,8 @@ class HostOptions(SiteOptions):
     """The number of the job to resume, if this folder has several. Default: the one with this command."""
     take_over: str | None = plain_option("SITE")
     """Continue the job of a host that is gone, from a site that has joined it here. `join` prints this command."""
+    publish: bool | None = None
+    """After --take-over, let the command upload to a hub and report to trackers, with your logins. Default: ask."""
 
 
 def host_job(options: HostOptions, command: Sequence[str]) -> int:
@@ -158,6 +160,8 @@ def host_job(options: HostOptions, command: Sequence[str]) -> int:
         if is_offered:
             offer_job(folder, record, report, options.send or (), options.withdraw or (), is_edited=is_edited)
         record = _add_unsent_files(record, folder.read_shared() if is_offered else None, report, is_edited=is_edited)
+        if record.site_folder and options.publish is None:
+            options = replace(options, publish=ask_to_publish())
         return _Host(options, folder, record, undo).run(lock, token)
 
 
@@ -324,7 +328,9 @@ class _Host:
         self._local_address = ""
         self._written_at = 0.0
         self._own = folder.get_own_site(record)
-        self._coordinator = None if record.token_file else undo.enter_context(closing(HostCoordinator(folder)))
+        self._coordinator = (
+            None if record.token_file else undo.enter_context(closing(HostCoordinator(folder, self._own)))
+        )
 
     def run(self, lock: ExitStack, token: Token | None) -> int:
         """Start the coordinator and the sites, and return the exit code once they have ended.
@@ -379,6 +385,7 @@ class _Host:
             self._follow()
             self._collect_trials(command)
         self._follow()
+        command.repeat_reason()
         if code and self._trials and not command.is_stopping and command.has_joined:
             say(_SHARED_FILES)
         code = self._trial_code or command.find_exit_code(code)
@@ -476,6 +483,7 @@ class _Host:
         hosted = site.describe(
             str(self._record.run_name),
             is_first=is_first,
+            publishes=is_first and options.publish is not False,
             strategy=self._record.strategy if is_first else None,
             split_batches=self._record.split_batches,
             start_sites=(options.start_sites or options.try_sites) if is_first else None,

@@ -188,6 +188,7 @@ def _run_site(
         hosted = site.describe(site.path.name, allows_other_steps=options.allow_other_steps, **site.read_seeds() or {})
         snapshot = write_snapshot(site, fetched or Path(), offer)
         hosted = replace(hosted, data=site.read_data_rule(), snapshot=snapshot, attempt=site.choose_attempt())
+        hosted = replace(hosted, has_host=watch is not None)
         with closing(Command(command, hosted, offer.variables if offer else {}, folder=fetched)) as running:
             signals.add(running)
             while (code := running.poll()) is None and not running.hosted.has_receipt("lacks seeds"):
@@ -200,6 +201,9 @@ def _run_site(
             if watch and watch.is_finished and not running.has_joined:
                 return _report_missed_job(site)
             lacks_seeds = running.hosted.has_receipt("lacks seeds")
+            is_late = running.hosted.has_receipt("late")
+            is_refused = running.hosted.has_receipt("refused")
+            running.repeat_reason()
             code = running.find_exit_code(1 if code is None else code)
             has_joined = running.has_joined
             has_other_data = running.hosted.has_receipt("other data")
@@ -207,6 +211,9 @@ def _run_site(
             is_finished = code == 0 and not signals.received and running.has_finished_training()
     if lacks_seeds and not signals.received:
         say("The job has a seed, which this site has only now learned. The command starts again with that.")
+        return _run_site(site, token, options, command, fetched, watch)
+    if is_late and watch and not signals.received:
+        say("That training has ended before this site could enter it. The command starts again, to join a later one.")
         return _run_site(site, token, options, command, fetched, watch)
     if is_finished:
         site.delete_copies()
@@ -224,7 +231,7 @@ def _run_site(
         watch.visit()  # The host's record then has the last checkpoint.
     if watch and watch.is_away and site.has_state():
         advise_take_over(site)
-    elif fetched and code and not signals.received:
+    elif fetched and code and not (signals.received or is_refused):
         if watch and (missing or not has_joined):
             report_lack(watch.relay, "!failed", missing)
         _advise_files(site, fetched)

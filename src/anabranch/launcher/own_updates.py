@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from anabranch.hosted.site import HostedSite, process
+from anabranch.hosted.site import process
 
 _WATCHED_TENSORS = 4
 _MAX_CHANGES = 200
@@ -62,29 +62,22 @@ def watch_updates(on_training: Callable[[], None]) -> None:
 
 
 def _watch_saving(on_save: Callable[[], None]) -> None:
-    """Call `on_save` before a process that is no site saves tensors in its working folder, or destroys a file."""
+    """Call `on_save` before a process that is no site saves tensors in its working folder, or over a file."""
     import safetensors.torch
-
-    from anabranch.check.files import protect_files
-
-    def stop_unless_site(*_: object) -> None:
-        if not process.is_site:
-            on_save()
 
     def wrap(save: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(save)
         def check_and_save(*args: Any, **keywords: Any) -> Any:
             target = [*args, *keywords.values()][1]
             path = Path(target).resolve() if isinstance(target, str | os.PathLike) else None
-            if path and (path.is_relative_to(Path.cwd().resolve()) or path.exists()):
-                stop_unless_site()
+            if path and not process.is_site and (path.is_relative_to(Path.cwd().resolve()) or path.exists()):
+                on_save()
             return save(*args, **keywords)
 
         return check_and_save
 
-    torch.save = wrap(torch.save)
+    torch.save = torch.serialization.save = wrap(torch.save)
     safetensors.torch.serialize_file = wrap(safetensors.torch.serialize_file)  # type: ignore[attr-defined]
-    protect_files(process.began, Path(HostedSite.read().receipts), stop_unless_site)
 
 
 def _iter_leaves(loss: object) -> Iterator[Tensor]:

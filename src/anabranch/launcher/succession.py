@@ -1,11 +1,13 @@
 """`host --take-over`: another site continues a job whose host is gone, and its friends bring their checkpoints."""
 
 import os
+import sys
 from dataclasses import replace
 from pathlib import Path
 
 from anabranch.errors import UsageError
 from anabranch.launcher.command import format_command
+from anabranch.launcher.fetching import confirm
 from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder
 from anabranch.launcher.lines import say
 from anabranch.sites import Offer, SharedFiles, Token
@@ -64,6 +66,14 @@ def take_over(name: str) -> tuple[JobFolder, JobRecord]:
     record = replace(record, has_own_data=site.read_data_rule() == "own" or bool(run.offer and run.offer.has_own_data))
     say(f"This site is now the host, in {Path.cwd()}. The job has new keys, so the other sites need the new tokens.")
     return job, record
+
+
+def ask_to_publish() -> bool:
+    """Return whether the user lets a job that was another's upload and report from this machine."""
+    if sys.stdin and sys.stdin.isatty():
+        return confirm("May the command upload to a hub and report to trackers, with your logins?", "")
+    say("This site uploads nothing to a hub, and reports to no tracker. --publish allows that, with your logins.")
+    return False
 
 
 def find_earlier_site(token: Token, offer: Offer) -> SiteFolder | None:

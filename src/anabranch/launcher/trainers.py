@@ -40,24 +40,24 @@ class _Terminated(KeyboardInterrupt):
 
 def patch_trainer(module: ModuleType, hosted: HostedSite, refuse: Refuse) -> None:
     """Let the `Trainer` in this `module` of transformers join the job when it trains."""
-    import transformers
-
-    from anabranch.utils.framework_compat import LOG_SAVE_EVALUATE, RUN_EPOCH
-
-    if not hasattr(module.Trainer, RUN_EPOCH):
-        refuse(
-            f"A Trainer that is a site needs transformers 5.3 or newer, but {transformers.__version__} is installed. "
-            'Run: pip install "transformers>=5.3"'
-        )
     train = module.Trainer.train
 
     @wraps(train)
     def train_as_site(self: Any, resume_from_checkpoint: Any = None, trial: Any = None, *args: Any, **rest: Any) -> Any:
-        from anabranch.integrations.frameworks.transformers.patches import get_state_path
-        from anabranch.integrations.transformers import SpreadCallback
+        import transformers
+
+        from anabranch.utils.framework_compat import LOG_SAVE_EVALUATE, RUN_EPOCH
 
         if process.is_site:  # The script has called `spread`.
             return train(self, resume_from_checkpoint, trial, *args, **rest)
+        if not hasattr(module.Trainer, RUN_EPOCH):
+            refuse(
+                f"A Trainer that is a site needs transformers 5.3 or newer, but {transformers.__version__} is "
+                'installed. Run: pip install "transformers>=5.3"'
+            )
+        from anabranch.integrations.frameworks.transformers.patches import get_state_path
+        from anabranch.integrations.transformers import SpreadCallback
+
         if trial is not None:
             refuse(_SEARCH.format("A hyperparameter search"))
         if not any(isinstance(each, SpreadCallback) for each in self.callback_handler.callbacks):
@@ -69,8 +69,9 @@ def patch_trainer(module: ModuleType, hosted: HostedSite, refuse: Refuse) -> Non
             process.end_check = partial(_refuse_unfreezing, refuse, self.model, lambda: [self.optimizer], moments)
             setattr(self, LOG_SAVE_EVALUATE, lambda *_, **__: None)
             return train(self, None, trial, *args, **rest)
-        checkpoint = resume_from_checkpoint or _find_checkpoint(
+        checkpoint = _choose_checkpoint(
             hosted,
+            resume_from_checkpoint,
             self.args.world_size,
             lambda path: get_state_path(path, 0).is_file() and (path / "trainer_state.json").is_file(),
         )
@@ -90,9 +91,6 @@ def patch_training_arguments(module: ModuleType, hosted: HostedSite) -> None:
     def complete_and_move(self: Any) -> None:
         complete(self)
         self.output_dir = hosted.move_output(self.output_dir)
-        if hosted.check:
-            self.report_to = []
-            self.push_to_hub = False
 
     module.TrainingArguments.__post_init__ = complete_and_move
 
@@ -127,15 +125,18 @@ def patch_lightning(package: ModuleType, hosted: HostedSite, refuse: Refuse) -> 
             module = call.arguments["model"]
             process.end_check = partial(_refuse_unfreezing, refuse, module, lambda: self.optimizers, moments)
         else:
-            call.arguments["ckpt_path"] = own_checkpoint or _find_checkpoint(hosted, processes, Path.is_file)
-        return fit(*call.args, **call.kwargs)
+            call.arguments["ckpt_path"] = _choose_checkpoint(hosted, own_checkpoint, processes, Path.is_file)
+        number = process.job_number
+        result = fit(*call.args, **call.kwargs)
+        if process.job_number == number and not process.open_sites and self.global_step:
+            process.end_training()  # Lightning calls no hook if its checkpoint has all steps.
+        return result
 
     package.Trainer.fit = fit_as_site
     if hosted.output_name or hosted.check:
         _move_argument(package.Trainer, "default_root_dir", hosted, default=".")
         _move_argument(package.callbacks.ModelCheckpoint, "dirpath", hosted)
         _move_argument(package.loggers.CSVLogger, "save_dir", hosted)
-        _move_argument(package.loggers.TensorBoardLogger, "save_dir", hosted)
 
 
 def _refuse_unfreezing(
@@ -180,6 +181,22 @@ def _move_argument(kind: Any, name: str, hosted: HostedSite, default: str | None
         initialize(*call.args, **call.kwargs)
 
     kind.__init__ = initialize_moved
+
+
+def _choose_checkpoint(hosted: HostedSite, named: Any, processes: int, is_complete: Callable[[Path], bool]) -> Any:
+    """Return the checkpoint from which the site resumes, given the one that the script has `named`, if any.
+
+    That one only begins a job, at its first host. Afterwards it counts only if the script comes to name another.
+    """
+    if hosted.get_final_path().exists():
+        return None
+    is_first_host = hosted.is_first and not hosted.read_lineage()
+    if not (named and is_first_host):
+        return _find_checkpoint(hosted, processes, is_complete)
+    first = hosted.read_note("named checkpoint")
+    if first is None:
+        hosted.write_note("named checkpoint", str(named))
+    return (first == str(named) and _find_checkpoint(hosted, processes, is_complete)) or named
 
 
 def _find_checkpoint(hosted: HostedSite, processes: int, is_complete: Callable[[Path], bool]) -> str | None:

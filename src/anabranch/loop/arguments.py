@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, fields, is_dataclass, replace
 from functools import wraps
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from torch import nn
@@ -228,6 +229,7 @@ class SiteOptions:
         strategy: The strategy that the user has given to the launcher.
         job: The options of the job that a hosted site is about to join, as far as it knows those.
         has_waited: Whether it has just had those from the job itself, and so needs no turn in the lobby.
+        final: The file with the result of a hosted site's training, if the job has finished that.
     """
 
     survive: bool = False
@@ -244,6 +246,7 @@ class SiteOptions:
     strategy: str | None = None
     job: Mapping[str, Any] = field(default_factory=dict)
     has_waited: bool = False
+    final: Path | None = None
 
     @classmethod
     def from_keywords(cls, keywords: Mapping[str, Any]) -> "SiteOptions":
@@ -274,7 +277,7 @@ class SiteOptions:
         return replace(launcher, **own)
 
 
-_KEYWORDS = [each.name for each in fields(SiteOptions) if each.name not in ("strategy", "job", "has_waited")]
+_KEYWORDS = [each.name for each in fields(SiteOptions) if each.name not in ("strategy", "job", "has_waited", "final")]
 
 
 class Resolved(NamedTuple):

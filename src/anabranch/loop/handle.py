@@ -47,6 +47,8 @@ from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from anabranch.job.elastic_group import ElasticGroup
     from anabranch.loop.averages import Averages
     from anabranch.loop.loop_arguments import LoopArguments
@@ -56,6 +58,7 @@ if TYPE_CHECKING:
     from anabranch.loop.saving.checkpoints import LoopCheckpoints
     from anabranch.loop.shard_group import ShardGroup
     from anabranch.loop.site.builder import Site
+    from anabranch.loop.site.finals import Final
 
 T = TypeVar("T")
 
@@ -737,6 +740,7 @@ def watch_hosted_training(replica: Spread) -> None:
         if progress.has_ended:
             hosted.withdraw_receipt("unfinished")
         if progress.has_ended and error is None:
+            _save_final(replica, hosted.get_final_path())
             process.end_training()
 
     def end_job(error: BaseException | None) -> None:
@@ -749,6 +753,45 @@ def watch_hosted_training(replica: Spread) -> None:
 
     end_without_finish = atexit.register(partial(note_end, None))  # A loop with `steps` needs none.
     call_at_end(replica, end_job)
+
+
+def _save_final(replica: Spread, path: "Path") -> None:
+    from anabranch.loop.site.finals import Final
+
+    progress = replica._progress
+    if sites := progress.sites:
+        module = sites.state.collect_result()
+        final = Final(progress.steps, progress.order, progress.describe(), module, sites.loop.export_course())
+        if progress.workers.process == 0:
+            final.write(path)
+
+
+def skip_hosted_training(replica: Spread, final: "Final") -> None:
+    """End the training of `replica` before its first step, with the `final` result that its job has had. Collective."""
+    from anabranch.hosted.site import HostedSite, process
+    from anabranch.job.site_state import SiteState
+    from anabranch.loop.site.generators import skip_training
+    from anabranch.utils.status import announce
+
+    setup = replica._setup
+    assert setup.site_processes is not None
+    with replica._guard():
+        for runner in replica._runners:
+            runner.end_at(final.steps)
+        replica._progress.restore(final.order, final.steps, final.place)
+        SiteState(setup.module, setup.site_processes, setup.averages).load(final.module)
+    skip_training(replica._runners[0].flat.parameters[0].device)
+    if replica._progress.workers.process == 0:
+        announce(f"The job has finished training {process.job_number}, so this site takes its result.")
+    HostedSite.read().leave_receipt("skipped")
+    process.has_trained = True
+    process.open_site()
+
+    def end_job(_error: BaseException | None) -> None:
+        process.open_sites -= 1
+
+    call_at_end(replica, end_job)
+    process.end_training()
 
 
 def watch_hosted_loop(replica: Spread) -> None:

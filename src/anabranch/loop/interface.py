@@ -284,7 +284,7 @@ def spread(
                     raise UsageError("backup needs a name that the site has at each start. Pass site too.")
                 managed = LoopArguments(loop, name, optimizers)
                 builder = builder and replace(builder, plan=managed.plan)
-            is_finished = bool(managed and managed.is_finished)
+            is_finished = bool(sites.final or (managed and managed.is_finished))
             if builder and sites.store is not None:
                 joined = builder.join(module, request, shards, undo, is_finished=is_finished)
                 comm = joined.comm

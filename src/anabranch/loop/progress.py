@@ -23,7 +23,9 @@ from anabranch.utils.torch_compat import to_local
 
 if TYPE_CHECKING:
     from anabranch.feed.split_feed import SplitFeed
+    from anabranch.job.elastic_group import ElasticGroup
     from anabranch.loop.site.place import DataPlace
+    from anabranch.loop.site.site_loop import UserSiteLoop
 
 
 class LoopProgress:
@@ -107,6 +109,16 @@ class LoopProgress:
     def split(self) -> "SplitFeed | None":
         """The feed, if the loop splits its batches."""
         return self._setup.split
+
+    @property
+    def sites(self) -> "ElasticGroup | None":
+        """The other sites, if the loop has a job."""
+        return self._setup.elastic_group
+
+    @property
+    def site_loop(self) -> "UserSiteLoop | None":
+        """The loop as those see it."""
+        return self._setup.site_loop
 
     @property
     def place(self) -> "DataPlace | None":

@@ -95,6 +95,7 @@ if TYPE_CHECKING:
         SharedFiles,
         Visit,
         fetch_files,
+        fetch_final,
         fetch_offer,
         report_mismatch,
         visit_host,
@@ -218,6 +219,7 @@ __all__ = [
     "divide_equally",
     "explain_differences",
     "fetch_files",
+    "fetch_final",
     "fetch_offer",
     "fetch_status",
     "find_coordinator",
@@ -305,7 +307,8 @@ export_lazily(
             "is_variable_name"
         ),
         "sites.transport.relay.files": (
-            "FINISHED FileChanged Reports SharedFiles Visit fetch_files fetch_offer report_mismatch visit_host"
+            "FINISHED FileChanged Reports SharedFiles Visit fetch_files fetch_final fetch_offer report_mismatch "
+            "visit_host"
         ),
         "sites.transport.relay.tokens": "Relay check_no_token find_relay is_relay_address "
         "parse_relay_address using_token check_same_coordinator "

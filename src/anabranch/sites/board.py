@@ -121,6 +121,18 @@ class JobBoard:
         if self._processes.rank == 0:
             self._polling.post_note(topic, text)
 
+    def report_host(self, *, is_host: bool) -> None:
+        """Note whether this site evaluates for all while it is a member. Otherwise the oldest does."""
+        self._client.update_status(is_host=is_host)
+
+    def await_evaluation(self, topic: str) -> str:
+        """Return the result of `Polling.await_evaluation`."""
+        return str(self._ask(partial(self._polling.await_evaluation, topic)))
+
+    def post_evaluation(self, topic: str, text: str) -> None:
+        """Call `Polling.post_evaluation` in the first process."""
+        self._ask(partial(self._polling.post_evaluation, topic, text))
+
     def list_notes(self) -> dict[str, str]:
         """Return the job's notes by their topics. Collective."""
         notes = {topic: note.text for topic, note in self._job.notes.items()}

@@ -734,7 +734,10 @@ class Membership:
         for name in spans:
             self.processes.join_copies(tensors[name])
         text = f"Site {self.name} has joined at step {steps:,}, with the state of {sender}."
-        if self.processes.any(self.protocol.admission.is_displaced_by(job)):
+        is_displaced = self.processes.any(self.protocol.admission.is_displaced_by(job))
+        if is_displaced or steps < (client.status.step or 0):
+            self.protocol.polling.forget_polls()
+        if is_displaced:
             missed = list_missed(self.rollbacks, job.origin.rollbacks)
             path = self._hooks.keep(min([steps, *(each.step for each in missed)]))
             location = f" It is kept in {path}." if path else ""

@@ -16,6 +16,7 @@ from anabranch.comm.tensors import broadcast_tensors, find_differences
 from anabranch.data.examples import Rows
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.errors import AnabranchError, PeerLost, UsageError, flag
+from anabranch.hosted.site import may_publish
 from anabranch.models import DBN
 from anabranch.models.blocks import recomputing
 from anabranch.models.compiling import compiling
@@ -217,11 +218,11 @@ class ModelWorkload:
     def _create_builtin_callbacks(self, tokens: TokenMeter | None) -> list[Callback]:
         run, options = self.run, self.run.config.run
         callbacks: list[Callback] = []
-        if options.tensorboard and self.folder:
+        if options.tensorboard and self.folder and may_publish():
             callbacks.append(
                 TensorBoardWriter(self.folder.events, self.folder.steps, tokens, self.folder.read_membership())
             )
-        if options.track:
+        if options.track and may_publish():
             callbacks.append(Tracker(options.track, run.config, tokens, self.folder))
         if options.max_seconds is not None:
             tasks = len(run.model.sizes) - 1 + bool(run.finetuning) if run.model.kind == "dbn" else 1

@@ -25,6 +25,7 @@ from anabranch.data.magnitude import (
 from anabranch.data.sharding import SHUFFLED, order_for_partition
 from anabranch.data.tables.encoding import MAX_CATEGORIES
 from anabranch.errors import UsageError, flag
+from anabranch.hosted.site import may_publish
 from anabranch.job.shared_settings import describe_strategy, with_period
 from anabranch.models import DBN, mlp
 from anabranch.models.mlp import ACTIVATION_MODULES
@@ -344,9 +345,9 @@ def _plan_run(
     options, kind = PhaseOptions.of(config.training), config.model.description.kind
     first_dataset = dataset.for_pretraining if layerwise else dataset
     examples = first_dataset.examples
-    if config.run.tensorboard:
+    if config.run.tensorboard and may_publish():
         check_tensorboard()
-    if config.run.track:
+    if config.run.track and may_publish():
         check_tracker(config.run.track)
     check_sharding(examples, config.parallel.batches_per_step, options.batch)
     _check_accumulated(options, examples // config.parallel.batches_per_step)

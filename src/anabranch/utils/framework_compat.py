@@ -6,7 +6,8 @@ other private names that Anabranch needs.
 
 import sys
 import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, cast
 
 import torch
@@ -242,6 +243,22 @@ def discard_epoch_metrics(trainer: Any) -> None:
     """End the logging of an epoch without calling any hook."""
     trainer._logger_connector.epoch_end_reached()
     trainer._logger_connector.reset_results()
+
+
+@contextmanager
+def in_validation_mode(validation_loop: Any) -> Iterator[None]:
+    """Let the module change its mode as it does around a validation. Only the loop knows the earlier modes."""
+    validation_loop._on_evaluation_model_eval()
+    yield
+    validation_loop._on_evaluation_model_train()
+
+
+def save_as_best(callback: Any, trainer: Any, metrics: dict[str, Tensor]) -> None:
+    """Let a `ModelCheckpoint` save a model of an earlier step with these `metrics`, and take that for its best."""
+    earlier = callback._last_global_step_saved, callback._last_checkpoint_saved
+    callback._update_best_and_save(metrics[callback.monitor], trainer, metrics)
+    callback.best_model_path = callback._last_checkpoint_saved
+    callback._last_global_step_saved, callback._last_checkpoint_saved = earlier
 
 
 def get_epoch_metrics(trainer: Any) -> dict[str, Tensor]:

@@ -4,7 +4,7 @@ import contextlib
 import re
 import sys
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
@@ -14,6 +14,8 @@ from anabranch.utils.global_state import exclusive
 
 _PACKAGE_DIR = str(Path(__file__).parents[1])
 _reported: ContextVar[set[str] | None] = ContextVar("reported", default=None)
+_is_hidden = ContextVar("is_hidden", default=False)
+_printer: Callable[[str], None] | None = None
 _shown: dict[Any, Any] = {}  # the registry by which `warnings` omits repetitions
 _NAME_OR_DETAIL = re.compile(r"((?<!\w)'[^']*'|(?:[Cc]olumn|feature) \d+)|such as.*|-?\d[\d,.e+-]*|s\b")
 
@@ -50,9 +52,17 @@ def reporting_replaced(*paths: Path) -> Iterator[None]:
 @contextlib.contextmanager
 def hiding_notices() -> Iterator[None]:
     """Drop the notices of a block that only tries something."""
-    with exclusive(warnings.catch_warnings()):
-        warnings.simplefilter("ignore", Notice)
+    token = _is_hidden.set(True)
+    try:
         yield
+    finally:
+        _is_hidden.reset(token)
+
+
+def set_notice_printer(printer: Callable[[str], None]) -> None:
+    """Pass all notices to `printer` in place of `warnings`, where a library's filter could hide them."""
+    global _printer
+    _printer = printer
 
 
 def forget_shown_notices() -> None:
@@ -63,10 +73,15 @@ def forget_shown_notices() -> None:
 
 def notice(message: str) -> None:
     """Issue a `Notice` warning, attributed to the line of user code that called Anabranch."""
+    if _is_hidden.get():
+        return
     if (reported := _reported.get()) is not None:
         if (topic := _NAME_OR_DETAIL.sub(r"\1", message)) in reported:
             return
         reported.add(topic)
+    if _printer:
+        _printer(spell_options(message))
+        return
     level, frame = 2, sys._getframe(1)
     while frame.f_back is not None and frame.f_code.co_filename.startswith((_PACKAGE_DIR, contextlib.__file__)):
         level, frame = level + 1, frame.f_back

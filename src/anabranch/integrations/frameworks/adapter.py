@@ -12,6 +12,7 @@ from anabranch.loop.progress import LoopProgress
 
 if TYPE_CHECKING:
     from anabranch.feed.split_feed import SplitFeed
+    from anabranch.loop.site.finals import Final
 
 
 class SiteOffer(NamedTuple):
@@ -42,16 +43,21 @@ class Adapter(ABC):
         rank: The rank of this process in the trainer.
         resumes: Whether the trainer has loaded a checkpoint.
         checkpoint: The name of that checkpoint in messages.
+        steps: The steps that it has.
     """
 
     parts: TrainerParts
     rank: int = 0
     resumes: bool = False
     checkpoint: Any = None
+    steps: int = 0
 
     @abstractmethod
     def make_offer(self) -> SiteOffer:
         """Describe a trainer that is a site."""
+
+    def offer_course(self, progress: LoopProgress) -> None:  # noqa: B027
+        """Let a site with that `progress` pass on its best model. A newcomer may be admitted while it resumes."""
 
     @abstractmethod
     def read_state(self, rank: int) -> bytes | None:
@@ -72,3 +78,7 @@ class Adapter(ABC):
     @abstractmethod
     def follow_job(self, attachment: Attachment, job: JoinedTrainer) -> None:
         """Let a site's trainer take the length of the `job`, skip its steps, and share its metrics. Collective."""
+
+    def skip(self, final: "Final") -> None:
+        """In place of all the above, let a hosted trainer end at once. Its model already has the `final` weights."""
+        raise NotImplementedError

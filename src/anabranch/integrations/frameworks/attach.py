@@ -31,37 +31,52 @@ from anabranch.utils.launch_info import is_checked, is_hosted
 from anabranch.utils.notices import notice
 
 
-def attach(adapter: Adapter, settings: Settings) -> Attachment:
+def attach(adapter: Adapter, settings: Settings) -> Attachment | None:
     """Let the trainer of `adapter` train with the strategy of `settings`, and as a site if they name a job. Collective.
 
     Whatever this process can check alone comes before any wait. The sites agree on the batch and the length last,
     since the state with which they resume may already decide those.
+    A hosted trainer whose job has finished this training gets its result, and no attachment.
     """
     if not is_hosted():
         return _attach(adapter, settings)
+    from anabranch.loop.site.finals import Final
     from anabranch.loop.site.hosted import joining
 
     with joining(SiteOptions.from_keywords(settings.options), may_resume=adapter.resumes) as site:
         # The adapter needs to know these before `spread`, which adds the launcher's other options.
         options = {**settings.options, "token_file": site.token_file, "split_batches": site.split_batches}
-        return _attach(adapter, replace(settings, options=options))
+        settings = replace(settings, options=options)
+        if not site.final:
+            return _attach(adapter, settings)
+        offer = adapter.make_offer()
+        job = JoinedTrainer(offer.length, {})
+        _call_spread(adapter.parts, _add_offer(settings, offer, job), job).replica.finish()
+        adapter.skip(Final.read(site.final))
+        return None
 
 
 def _attach(adapter: Adapter, settings: Settings) -> Attachment:
     job = None
+    # The script of a host has named a checkpoint of a run without Anabranch.
+    begins_job = is_hosted() and adapter.resumes and not settings.strict and adapter.read_state(0) is None
     if names_sites(settings.options) or is_checked():
         offer = adapter.make_offer()
         is_open = offer.reloads and bool(settings.options.get("split_batches")) and not is_checked()
         job = JoinedTrainer(offer.length, read_header(adapter.read_state(adapter.rank)), is_open=is_open)
         if settings.options.get("split_batches"):
             adapter.check_loader()
-        settings = _add_offer(settings, offer, job)
+        settings = _add_offer(settings, offer, job, begins_job=begins_job)
     attachment = _call_spread(adapter.parts, settings, job)
     try:
         _check_ranks(attachment, adapter.parts)
-        if adapter.resumes:
-            attachment.resume(adapter.read_state(attachment.rank), adapter.checkpoint)
         progress = get_progress(attachment.replica) if job else None
+        if progress:
+            adapter.offer_course(progress)
+        if begins_job:
+            attachment.begin_job_at(adapter.steps, adapter.checkpoint)
+        elif adapter.resumes:
+            attachment.resume(adapter.read_state(attachment.rank), adapter.checkpoint)
         adapter.patch(attachment, progress)
         if job and progress:
             if offer.is_half:
@@ -79,10 +94,11 @@ def _attach(adapter: Adapter, settings: Settings) -> Attachment:
     return attachment
 
 
-def _add_offer(settings: Settings, offer: SiteOffer, job: JoinedTrainer) -> Settings:
-    """Return `settings` with the arguments of `spread` that describe a site."""
+def _add_offer(settings: Settings, offer: SiteOffer, job: JoinedTrainer, *, begins_job: bool = False) -> Settings:
+    """Return `settings` with the arguments of `spread` that describe a site. One that `begins_job` enters later."""
     examples = None if settings.options.get("split_batches") else offer.examples_per_step
-    settings = settings.with_defaults(steps=job.make_plan(offer.processor), examples_per_step=examples)
+    plan = replace(job.make_plan(offer.processor), resumes=begins_job)
+    settings = settings.with_defaults(steps=plan, examples_per_step=examples)
     if not offer.averages:
         return settings
     averages = [*offer.averages, *(settings.options.get("averages") or ())]

@@ -31,9 +31,11 @@ from anabranch.models import extra_state
 from anabranch.optim.stored import decode_state, encode_state
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.strategies.registry.parser import StrategyLike, check_strategy_form
+from anabranch.strategies.runtime.task_state import MEMBERSHIP
 from anabranch.utils.files import make_folder
 from anabranch.utils.launch_info import is_hosted
 from anabranch.utils.notices import notice
+from anabranch.utils.status import announce
 from anabranch.utils.tensorfile import iter_file_bytes, write_tensors
 from anabranch.utils.torch_compat import load_optimizer_state
 
@@ -146,6 +148,7 @@ class Attachment:
         undo: Callbacks that undo changes to the trainer when training ends.
         is_active: Whether training has neither finished nor failed.
         before_finishing: A collective function that `finish` calls while the ranks are still connected.
+        after_last_round: One that it calls at a site once the job has ended.
     """
 
     def __init__(
@@ -165,6 +168,7 @@ class Attachment:
         self.is_site = job is not None
         self.is_active = True
         self.before_finishing: Callable[[], None] = lambda: None
+        self.after_last_round: Callable[[], None] = lambda: None
         self._job = job
         self._strict = strict
         self._scaler = parts.scaler
@@ -205,12 +209,7 @@ class Attachment:
 
         If the exit stack `undo` is given, the attribute is restored when that stack closes instead.
         """
-        undo = undo or self.undo
-        if name in vars(owner):
-            undo.callback(setattr, owner, name, vars(owner)[name])
-        else:
-            undo.callback(delattr, owner, name)
-        setattr(owner, name, value)
+        replace_attribute(owner, name, value, undo or self.undo)
 
     def wrap(
         self,
@@ -272,6 +271,7 @@ class Attachment:
             state = {name: x.cpu() for name, x in self.replica.state_dict().items()} if keep_state else None
             if self.is_site:  # It stays connected, to share what the trainer's last hooks change.
                 self.end_training()
+                self.after_last_round()
             else:
                 self.replica.finish()
             if self.site:
@@ -449,6 +449,14 @@ class Attachment:
             problem = "has a strategy state that belongs to other weights than those that the trainer has loaded"
         return tensors, header, problem
 
+    def begin_job_at(self, steps: int, checkpoint: object) -> None:
+        """Continue from the loaded `checkpoint` of a run that has taken that many `steps` alone. Collective."""
+        for optimizer in self._optimizers:
+            has_newly_loaded_state(optimizer)  # `spread` need not report a restart
+        state = {name: x for name, x in self.replica.state_dict().items() if name != MEMBERSHIP}
+        self.replica.load_state_dict(state | {"steps": torch.tensor(steps, device="cpu")})
+        announce(f"The job begins at step {steps:,}, with {checkpoint}.")
+
     def _restart(self, problem: str) -> None:
         if self._strict and is_hosted():
             raise CheckpointError(
@@ -488,6 +496,15 @@ class Attachment:
 
     def _compute_checksums(self) -> list[int]:
         return [compute_checksum(parameter) for parameter in self._parameters]
+
+
+def replace_attribute(owner: object, name: str, value: object, undo: ExitStack) -> None:
+    """Set the attribute `name` of `owner` to `value` until `undo` closes."""
+    if name in vars(owner):
+        undo.callback(setattr, owner, name, vars(owner)[name])
+    else:
+        undo.callback(delattr, owner, name)
+    setattr(owner, name, value)
 
 
 def _holds_tensors(value: object) -> bool:

@@ -97,6 +97,7 @@ def _keep_order(folder: str, names: Sequence[str]) -> None:
             return _Entries(reorder(list(entries), ranks, lambda entry: os.fsdecode(entry.name)))
 
     os.supports_fd.update(new for old, new in ((list_folder, listdir), (scan_folder, scandir)) if old in os.supports_fd)
+    listdir.__module__ = scandir.__module__ = "os"  # Pickle looks for them there.
     os.listdir = listdir
     os.scandir = scandir
 

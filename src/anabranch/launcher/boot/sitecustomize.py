@@ -11,8 +11,10 @@ import json
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
+from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import module_from_spec
 from types import ModuleType
@@ -22,14 +24,14 @@ _HOSTED = "ANABRANCH_HOSTED"
 _FILE = os.path.realpath(__file__)
 _ACCESSES = frozenset({"open", "exec", "import", "os.rename", "os.listdir", "os.scandir"})
 _READERS = ("getenv", "get", "__contains__", "setdefault", "expandvars")
-_SEEDED = {"torch": "manual_seed", "numpy.random": "seed"}
 _WATCHED = (
     *("torch", "safetensors.torch", "accelerate.accelerator"),
     *("transformers.trainer", "transformers.training_args", "lightning.pytorch", "pytorch_lightning"),
+    "transformers.integrations.integration_utils",
 )
 
 
-def _patch(module: ModuleType, hosted: dict[str, Any]) -> None:
+def _patch(hosted: dict[str, Any], module: ModuleType) -> None:
     try:
         from anabranch import __version__
 
@@ -52,11 +54,6 @@ def _patch(module: ModuleType, hosted: dict[str, Any]) -> None:
     patch_module(module)
 
 
-def _is_seeded(hosted: dict[str, Any]) -> bool:
-    """Return whether this process gets the job's seed. The workers of a pool must not all draw the same numbers."""
-    return hosted.get("seed") is not None and "--multiprocessing-fork" not in sys.argv
-
-
 def _note_variables(hosted: dict[str, Any]) -> None:
     """List each variable that is set, and that a file of the working folder reads. No value is written anywhere."""
     folder = os.path.join(os.path.abspath(""), "")
@@ -65,11 +62,14 @@ def _note_variables(hosted: dict[str, Any]) -> None:
 
     class Environment(type(os.environ)):  # type: ignore[misc]
         def keys(self) -> Any:
-            copying[:] = [_locate(sys._getframe(1))]  # A copy of all variables reads each in the same instruction.
+            if not _is_compiling():
+                copying[:] = [_locate(sys._getframe(1))]  # A copy of all variables reads each in the same instruction.
             return super().keys()
 
         def __getitem__(self, name: str) -> str:
             value: str = super().__getitem__(name)
+            if _is_compiling():
+                return value
             frame: Any = sys._getframe(1)
             while frame.f_back and frame.f_code.co_name in _READERS and not _is_users(frame, folder):
                 frame = frame.f_back
@@ -79,6 +79,12 @@ def _note_variables(hosted: dict[str, Any]) -> None:
             return value
 
     os.environ.__class__ = Environment
+
+
+def _is_compiling() -> bool:
+    """Return whether torch is tracing the caller, which it cannot follow into the frames."""
+    compiler = sys.modules.get("torch.compiler")
+    return hasattr(compiler, "is_dynamo_compiling") and compiler.is_dynamo_compiling()  # type: ignore[union-attr]
 
 
 def _is_users(frame: Any, folder: str) -> bool:
@@ -150,11 +156,11 @@ def _note_missing(hosted: dict[str, Any], folder: str) -> None:
 
 
 class _Loader:
-    """A wrapper of the `loader` of one module, which patches that module once it has run."""
+    """A wrapper of the `loader` of one module, which applies some `patches` once that module has run."""
 
-    def __init__(self, loader: Any, hosted: dict[str, Any]) -> None:
+    def __init__(self, loader: Any, patches: Sequence[Callable[[ModuleType], None]]) -> None:
         self._loader = loader
-        self._hosted = hosted
+        self._patches = patches
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
@@ -164,21 +170,19 @@ class _Loader:
         if module.__spec__:
             module.__spec__.loader = self._loader
         self._loader.exec_module(module)
-        if module.__name__ in _WATCHED:
-            _patch(module, self._hosted)
-        if module.__name__ in _SEEDED and _is_seeded(self._hosted):
-            getattr(module, _SEEDED[module.__name__])(self._hosted["seed"])
+        for patch in self._patches:
+            patch(module)
 
 
 class _Finder:
-    """An import hook that lets the other hooks find a watched module, and wraps its loader."""
+    """An import hook that lets the others find a module in any of the `tables` of patches, and wraps its loader."""
 
-    def __init__(self, hosted: dict[str, Any]) -> None:
-        self._hosted = hosted
+    def __init__(self, tables: Sequence[Mapping[str, Callable[[ModuleType], None]]]) -> None:
+        self._patches = {name: [x[name] for x in tables if name in x] for table in tables for name in table}
         self._searched: set[str] = set()
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in (*_WATCHED, *_SEEDED) or name in self._searched:  # Another hook may ask all, as this one does.
+        if name not in self._patches or name in self._searched:  # Another hook may ask all, as this one does.
             return None
         self._searched.add(name)
         try:
@@ -187,7 +191,7 @@ class _Finder:
         finally:
             self._searched.discard(name)
         if spec and spec.loader and not isinstance(spec.loader, _Loader):
-            spec.loader = _Loader(spec.loader, self._hosted)  # type: ignore[assignment]
+            spec.loader = _Loader(spec.loader, self._patches[name])  # type: ignore[assignment]
         return spec
 
 
@@ -200,22 +204,25 @@ def _run_hidden_sitecustomize() -> None:
         spec.loader.exec_module(module)
 
 
+def _prepare_site(hosted: dict[str, Any]) -> None:
+    _leave_receipt(hosted, "python")
+    tables: list[Any] = [dict.fromkeys(_WATCHED, partial(_patch, hosted))]
+    if hosted.get("check"):
+        tables.append(import_module("anabranch_files").protect_files(hosted["receipts"]))
+        _note_variables(hosted)
+    if hosted.get("seed") is not None:
+        tables.append(import_module("anabranch_seeds").seed_process(hosted["seed"], hosted["receipts"]))
+    if not hosted.get("publishes"):
+        tables.append(import_module("anabranch_publishing").silence_site())
+    if hosted.get("watched"):
+        _note_accesses(hosted)
+    if hosted.get("snapshot"):
+        import_module("anabranch_snapshot").follow_snapshot(hosted["snapshot"])
+    atexit.register(_note_missing, hosted, os.path.abspath(""))
+    sys.meta_path.insert(0, _Finder(tables))
+
+
 if __name__ == "sitecustomize":
     if _HOSTED in os.environ:
-        _hosted = json.loads(os.environ[_HOSTED])
-        _leave_receipt(_hosted, "python")
-        if _is_seeded(_hosted):
-            import random
-
-            random.seed(_hosted["seed"])
-        if _hosted.get("check"):
-            _note_variables(_hosted)
-        if _hosted.get("watched"):
-            _note_accesses(_hosted)
-        if _hosted.get("snapshot"):
-            from anabranch_snapshot import follow_snapshot  # type: ignore[import-not-found]
-
-            follow_snapshot(_hosted["snapshot"])
-        atexit.register(_note_missing, _hosted, os.path.abspath(""))
-        sys.meta_path.insert(0, _Finder(_hosted))
+        _prepare_site(json.loads(os.environ[_HOSTED]))
     _run_hidden_sitecustomize()

@@ -82,7 +82,8 @@ _REMEDIES = {
     "the number of steps": "Pass the same steps at all sites, since a smaller one repeats its data. A loop with "
     "replica.prepare may leave steps out at all sites",
     "the frozen parameter ": "Give all sites the same model. Pass a copy that follows the model in averages=[...]",
-    f"the value of {TRAINING_NUMBER}": "The other sites have reached another trainer, so this one cannot rejoin them",
+    f"the value of {TRAINING_NUMBER}": "The other sites are in another training. Only a coordinator that "
+    "`anabranch host` runs has the results of earlier ones",
     "the value of ": "Give all sites the same values in agree",
     SPLIT_BATCHES: "Pass split_batches=True at all sites, or at none",
     "the optimizer": "Give all sites the same optimizer, since they share its state",
@@ -299,6 +300,7 @@ class SiteBuilder:
             deadline=self.options.deadline,
             needs_equal_sites=needs_equal_sites(strategy, module),
             launch=launch,
+            may_start=not self.options.has_waited,  # It would train alone if that job had ended meanwhile.
             remedies=_REMEDIES,
             history=SiteHistory(sites=self.plan.earlier_sites, is_new=self.plan.is_new and not launch),
             max_share=self.options.max_share and float(self.options.max_share),

@@ -34,19 +34,13 @@ class SiteGenerators:
         self._membership = membership
         self._is_trainer = is_trainer
         hosted = HostedSite.read() if is_hosted() else None
-        self._job_seed = hosted.seed if hosted else None
+        self._job_seed = hosted.process_seed if hosted else None
         self._device = torch.device("cpu")
         self._own_seeds = dict[str, int]()  # of the generators that have begun like another site's
         self._torch_seeds = list[int]()  # as of the last batch
         self._is_torch_due = False
         self._batch = (-1, 0)  # the step of that, and its number in the step
-        numpy_state = np.random.get_state(legacy=False)["state"]
-        # torch's seed stands for the generators of all devices, however many numbers the script has drawn so far.
-        self._hashes = {
-            _TORCH: torch.initial_seed(),
-            _NUMPY: zlib.crc32(repr([np.asarray(x).tolist() for x in numpy_state.values()]).encode()),
-            _PYTHON: zlib.crc32(repr(random.getstate()).encode()),
-        }
+        self._hashes = _hash_generators()
         self._published = [hash_text(f"{name} {value}") for name, value in self._hashes.items()]
         self._published.append(hash_text(f"{_TORCH} state {zlib.crc32(torch.get_rng_state().numpy().tobytes())}"))
         membership.board.report_generators(self._published, hosted.seed_texts if hosted else None)
@@ -69,7 +63,7 @@ class SiteGenerators:
         self._device = device
         is_late = splits and self._job_seed is not None and not self._is_trainer
         self._separate(optimizers, process, has_restored_torch=has_restored_torch, is_late=is_late)
-        self._seed({} if is_late else self._own_seeds)
+        _seed({} if is_late else self._own_seeds, device)
         self.accept_seeds()
         self._is_torch_due = is_late and _TORCH in self._own_seeds
 
@@ -118,7 +112,7 @@ class SiteGenerators:
                 seeds[_TORCH] = derive_seed(*states, self._own_seeds.get(_TORCH, self._site_seed)) % 2**32
             elif self._is_torch_due:
                 seeds[_TORCH] = self._own_seeds[_TORCH]
-            self._seed(seeds)
+            _seed(seeds, self._device)
             self.accept_seeds()
 
     def accept_seeds(self) -> None:
@@ -129,7 +123,7 @@ class SiteGenerators:
     def reunite(self) -> None:
         """After a training of a job with a seed, make those generators equal at all sites that were so before it."""
         if self._job_seed is not None:
-            self._seed({name: derive_seed(value) % 2**32 for name, value in self._hashes.items()})
+            _reunite(self._hashes, self._device)
 
     @property
     def _site_seed(self) -> int:
@@ -138,10 +132,31 @@ class SiteGenerators:
     def _read_torch_seeds(self) -> list[int]:
         return [each.initial_seed() for each in global_generators(self._device) if isinstance(each, torch.Generator)]
 
-    def _seed(self, seeds: Mapping[str, int]) -> None:
-        if _TORCH in seeds:
-            replace_script_seed(seeds[_TORCH], self._device)
-        if _NUMPY in seeds:
-            np.random.seed(seeds[_NUMPY])
-        if _PYTHON in seeds:
-            random.seed(seeds[_PYTHON])
+
+def skip_training(device: torch.device) -> None:
+    """Give the generators the state that `SiteGenerators.reunite` would after a training that begins now."""
+    if HostedSite.read().seed is not None:
+        _reunite(_hash_generators(), device)
+
+
+def _hash_generators() -> dict[str, int]:
+    numpy_state = np.random.get_state(legacy=False)["state"]
+    # torch's seed stands for the generators of all devices, however many numbers the script has drawn so far.
+    return {
+        _TORCH: torch.initial_seed(),
+        _NUMPY: zlib.crc32(repr([np.asarray(x).tolist() for x in numpy_state.values()]).encode()),
+        _PYTHON: zlib.crc32(repr(random.getstate()).encode()),
+    }
+
+
+def _reunite(hashes: Mapping[str, int], device: torch.device) -> None:
+    _seed({name: derive_seed(value) % 2**32 for name, value in hashes.items()}, device)
+
+
+def _seed(seeds: Mapping[str, int], device: torch.device) -> None:
+    if _TORCH in seeds:
+        replace_script_seed(seeds[_TORCH], device)
+    if _NUMPY in seeds:
+        np.random.seed(seeds[_NUMPY])
+    if _PYTHON in seeds:
+        random.seed(seeds[_PYTHON])

@@ -1,6 +1,7 @@
 """The options that make a call of `spread` a site of the job of `anabranch host` or `join`."""
 
 import os
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
@@ -9,20 +10,24 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
-from anabranch.errors import UsageError
+from anabranch.errors import JobFinished, UsageError
 from anabranch.hosted.site import HostedSite, process
 from anabranch.loop.arguments import TRAINING_NUMBER, Resolved, SiteOptions, StrategyRequest, format_strategy
-from anabranch.loop.handle import Spread, list_abandoned, watch_hosted_loop, watch_hosted_training
+from anabranch.loop.handle import Spread, list_abandoned, skip_hosted_training, watch_hosted_loop, watch_hosted_training
 from anabranch.loop.saving.old_outputs import choose_out
 from anabranch.loop.saving.site_copy import SiteCopy
+from anabranch.loop.site.finals import Final, find_final
 from anabranch.loop.wrappers import check_module, find_ddp_group, unwrap_optimizers
-from anabranch.sites import Lobby, check_same_coordinator, find_coordinator, find_token_address
+from anabranch.sites import JobDefinition, Lobby, Relay, check_same_coordinator, find_coordinator, find_token_address
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import AUTO, OF_LOCAL_STEPS
 from anabranch.strategies.registry.parser import parse_strategy
 from anabranch.utils.launch_info import count_mpi_ranks, count_process_group_ranks, count_torchrun_ranks
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_compat import is_dtensor
+
+_SAVING = ("out", "backup")
+_ASK_SECONDS = 1.0
 
 
 class HostedCall(NamedTuple):
@@ -43,6 +48,9 @@ class HostedCall(NamedTuple):
 
     def watch(self, replica: Spread) -> None:
         """Let the launcher follow the training of `replica`, the result of this call."""
+        if self.site.final:
+            skip_hosted_training(replica, Final.read(self.site.final))
+            return
         watch_hosted_training(replica)
         if not self.is_trainer:
             watch_hosted_loop(replica)
@@ -78,6 +86,8 @@ def enter_launched_job(
         _note_checked(hosted, request, loop.get("out"))
         steps = {"steps": loop["steps"]} if "steps" in loop else {}
         return HostedCall(replace(request, strategy="allreduce", options={}), site, steps, is_trainer)
+    if site.final:
+        return HostedCall(request, site, {name: x for name, x in loop.items() if name not in _SAVING}, is_trainer)
     if hosted.strategy and not request.is_default:
         notice(f"The script names a strategy of its own, so the launcher's ({hosted.strategy}) is ignored.")
     if process.job_number > 1:
@@ -102,6 +112,10 @@ def joining(own: SiteOptions, *, may_resume: bool) -> Iterator[SiteOptions]:
         process.launcher_options = _find_launcher_options(hosted, own, may_resume=may_resume)
     try:
         yield process.launcher_options if hosted.check else own.complete(process.launcher_options)
+    except (JobFinished, UsageError) as error:
+        if not (is_nested or hosted.is_first):
+            _note_late_arrival(hosted, has_missed_end=isinstance(error, JobFinished))
+        raise
     finally:
         if not is_nested:
             process.launcher_options = None
@@ -114,18 +128,32 @@ def _find_launcher_options(hosted: HostedSite, own: SiteOptions, *, may_resume: 
         raise UsageError("The script passes survive=True, which a job of `anabranch host` does not need. Remove it.")
     check_same_coordinator(hosted.token_file, own.store, own.token, own.token_file)
     options = SiteOptions(token_file=hosted.token_file, start_sites=hosted.start_sites)
-    if hosted.is_first:
-        strategy = hosted.strategy or (AUTO if hosted.read_consent() == AUTO else None)
-        return replace(options, strategy=strategy, split_batches=hosted.split_batches)
-    if may_resume and (noted := hosted.read_note("options")):
-        return replace(options, strategy=noted["strategy"], split_batches=noted["split_batches"])
-    job = _wait_for_job(hosted)
-    return replace(options, job=job, has_waited=True, split_batches=bool(job.get("split_batches")))
+    relay = _find_relay(hosted)
+    noted = hosted.read_note("options") if may_resume else None
+    while not (final := find_final(hosted, relay)):
+        if hosted.is_first:
+            strategy = hosted.strategy or (AUTO if hosted.read_consent() == AUTO else None)
+            return replace(options, strategy=strategy, split_batches=hosted.split_batches)
+        if noted:
+            return replace(options, strategy=noted["strategy"], split_batches=noted["split_batches"])
+        definition = _wait_for_job(hosted, relay)
+        number = int(definition.settings.get(f"the value of {TRAINING_NUMBER}", 1))
+        if number < process.job_number:  # The host repeats the end of an earlier training.
+            time.sleep(_ASK_SECONDS)
+        elif number == process.job_number or not find_final(hosted, relay):
+            job = definition.options
+            return replace(options, job=job, has_waited=True, split_batches=bool(job.get("split_batches")))
+    return replace(options, final=final, split_batches=hosted.split_batches)
 
 
-def _wait_for_job(hosted: HostedSite) -> Mapping[str, Any]:
-    """Return the options of the site's job, once the first site has defined it."""
-    relay: Any = find_coordinator(find_token_address(token_file=hosted.token_file), token_file=hosted.token_file)
+def _find_relay(hosted: HostedSite) -> Relay:
+    relay = find_coordinator(find_token_address(token_file=hosted.token_file), token_file=hosted.token_file)
+    assert isinstance(relay, Relay)
+    return relay
+
+
+def _wait_for_job(hosted: HostedSite, relay: Any) -> JobDefinition:
+    """Return the definition of the site's job, once the first site has made it."""
     with closing(Lobby(relay, relay.token.name, may_define=False)) as lobby:
         job = lobby.wait_for_turn()
         seeds = lobby.find_seeds()
@@ -133,7 +161,14 @@ def _wait_for_job(hosted: HostedSite) -> Mapping[str, Any]:
     if seeds and seeds != hosted.seed_texts and process.is_first_training:
         hosted.ask_for_restart(seeds)  # The program has already drawn from other seeds.
         raise SystemExit(1)
-    return job.definition.options
+    return job.definition
+
+
+def _note_late_arrival(hosted: HostedSite, *, has_missed_end: bool) -> None:
+    """Let the launcher start the command again if its training has ended while the site tried to enter."""
+    options = process.launcher_options
+    if not options.final and ((has_missed_end and options.has_waited) or find_final(hosted, _find_relay(hosted))):
+        hosted.leave_receipt("late")
 
 
 def _note_checked(hosted: HostedSite, request: StrategyRequest, out: object) -> None:

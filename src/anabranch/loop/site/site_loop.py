@@ -3,6 +3,8 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from torch import Tensor
+
 from anabranch.job.site_loop import LoopPlace, SiteLoop
 from anabranch.loop.site.place import DataPlace
 from anabranch.loop.site.precision import PrecisionWatch
@@ -15,6 +17,7 @@ class UserSiteLoop(SiteLoop):
 
     Attributes:
         data: Its place in the job's data.
+        export_own_course: Function that answers for `export_course`, once a trainer has set it.
         precision: The watch on its arithmetic, if the job's codec depends on that.
     """
 
@@ -24,6 +27,8 @@ class UserSiteLoop(SiteLoop):
         self.has_common_end = has_common_end
         self.offers_state = offers_state
         self.data = DataPlace()
+        self.export_own_course: Callable[[], Mapping[str, Tensor]] = dict
+        self._course: Mapping[str, Tensor] = {}
         self._received: Mapping[str, Any] = {}
         self._describe: Callable[[], Mapping[str, Any]] = lambda: self._received or {"seed": seed}
         self._read_rates: Callable[[], tuple[float, float]] = super().read_rates
@@ -61,6 +66,18 @@ class UserSiteLoop(SiteLoop):
         received = self._received
         self._received = {}
         return received
+
+    def export_course(self) -> Mapping[str, Tensor]:
+        return self._course or self.export_own_course()
+
+    def receive_course(self, course: Mapping[str, Tensor]) -> None:
+        self._course = course
+
+    def take_course(self) -> Mapping[str, Tensor]:
+        """Return and forget the course that has come from another site, or {} if there is none."""
+        course = self._course
+        self._course = {}
+        return course
 
     def read_rates(self) -> tuple[float, float]:
         return self._read_rates()

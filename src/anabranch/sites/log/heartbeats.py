@@ -13,6 +13,9 @@ BEAT_SECONDS = 0.1
 MAX_PROMPT_BEAT_SECONDS = 0.4
 """The longest time between two heartbeats at which a process that misses one still counts as live."""
 
+EVALUATES = "evaluates"
+"""The activity of a site for which the others wait however long it takes."""
+
 _BEATS_PER_SECOND = 300  # of all processes together. Each costs a slow core nearly a millisecond.
 _SITES_READ_PER_SECOND = 80  # by one process, whose training cannot use the interpreter meanwhile
 _STATUSES_PER_BEAT = 12  # Passing on this number costs the coordinator as much as receiving one.
@@ -86,6 +89,8 @@ class SiteStatus:
     """The duration of its last step. `Membership` -> `EvictionPolicy`."""
     stalled: int | None = None
     """The seconds for which its training has hung, if it has. `ActivityWatch` -> `JobWatcher`, `Admission`."""
+    activity: str | None = None
+    """What it does between two steps, such as `EVALUATES`. `ActivityWatch` -> `JobWatcher`, `Polling`."""
     is_interrupted: bool | None = None
     """Whether an error has returned it to a notebook's prompt. `ActivityWatch` -> `EvictionPolicy`, `Polling`."""
     has_deadline: bool | None = None
@@ -120,6 +125,8 @@ class SiteStatus:
     """The text of the `Measurements` that it has of that loop. `Membership` -> `Membership`."""
     writes_notes: bool | None = None
     """Whether the others wait for its notes, even if it is not the oldest member. `Polling` -> `Polling`."""
+    is_host: bool | None = None
+    """Whether it evaluates for all, even if it is not the oldest member. `Membership` -> `Polling`."""
 
     # The state that it receives.
 
@@ -147,8 +154,6 @@ class SiteStatus:
     """What it trains in a job of several phases, such as "layer 2 (500-500)". `Membership` -> `JobMonitor`."""
     examples: int | None = None
     """The size of a loop's training data. `Membership` -> `Membership`, for a message."""
-    activity: str | None = None
-    """What it does between two steps, such as "evaluates". `ActivityWatch` -> `JobMonitor`, `JobWatcher`."""
     checkpoint_age: int | None = None
     """The age in seconds of the state in its last checkpoint. `ActivityWatch` -> `JobMonitor`."""
     backup_age: int | None = None

@@ -355,7 +355,7 @@ class Job:
                 return replace(self, polls=add_answer(self.polls, event, self.participants))
             case Close() if event.topic in self.polls:
                 return replace(self, polls=self.polls | {event.topic: self.polls[event.topic]._replace(is_closed=True)})
-            case Note() if event.site in self.members:
+            case Note() if event.site in self.participants:
                 return replace(self, notes=add_note(self.notes, event))
             # A newcomer has checked its links to the members of one group, and must check them again for the next.
             case Request(group=self.group) if self._is_newcomer(event.site):

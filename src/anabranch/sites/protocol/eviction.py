@@ -45,8 +45,7 @@ class EvictionPolicy:
             return True
         # A site whose training hangs still sends heartbeats. Even without a deadline, it must go before the wait of
         # the others ends with an error.
-        is_hung = self._watcher.idle_seconds > self._watcher.limit / 2
-        if not is_hung:
+        if not self._watcher.is_hung:
             if deadline is None or not slow:
                 return False
             overdue = client.clock - since - deadline

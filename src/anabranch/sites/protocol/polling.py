@@ -6,12 +6,12 @@ None is circular, because none is for a site that waits itself: in a later round
 
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 from anabranch.comm.processes import read_join_seconds
 from anabranch.sites.log.events import Answer, Close, Note
-from anabranch.sites.log.heartbeats import SiteStatus
+from anabranch.sites.log.heartbeats import EVALUATES, SiteStatus
 from anabranch.sites.log.job import REGULAR, Job, get_name
 from anabranch.sites.log.polls import MAX_VALUES
 from anabranch.sites.protocol.watcher import check_wait, describe_coordinator
@@ -85,6 +85,10 @@ class Polling:
                     answers.setdefault(get_name(site), {}).update(numbers)
         return dict(sorted(answers.items()))
 
+    def forget_polls(self) -> None:
+        """Count the polls of each step anew, because the job has gone back and takes its steps again."""
+        self._counts = {}
+
     def agree_on_length(self) -> tuple[int, int]:
         """Return the steps of the job and of an epoch, from those that the members have published, or zeros.
 
@@ -135,10 +139,10 @@ class Polling:
         if topic in job.notes:
             return job.notes[topic].text
         with self._awaiting(_NOTE + topic):
-            for job, waited in self._follow():
+            for job, waited in self._follow(self._find_writer):
                 if topic in job.notes:
                     return job.notes[topic].text
-                if waited < self._limit / 2 and self._may_get_note(job):
+                if waited < self._limit / 2 and self._may_get_note(job, self._find_writer(job)):
                     continue
                 if not own or self._peers.site not in job.members:
                     break
@@ -152,13 +156,53 @@ class Polling:
         pieces = [text[start : start + _PIECE_LENGTH] for start in range(0, len(text), _PIECE_LENGTH)]
         self._client.post(Note(site=self._peers.site, topic=topic, step=self._client.status.step or 0, pieces=pieces))
 
-    def _may_get_note(self, job: Job) -> bool:
-        """Return whether the writer of the notes is another site, which has yet to go past this one's step."""
+    def await_evaluation(self, topic: str) -> str:
+        """Return the note on `topic` of the site that evaluates for all, or "" if this one must evaluate."""
         client = self._client
-        live = [site for site in job.members if not self._peers.explain_failure(site)]
+        known = client.job or Job()
+        is_own = topic not in known.notes and self._find_evaluator(known) == self._peers.site
+        with self._awaiting(_NOTE + topic):
+            for job, waited in () if is_own else self._follow(self._find_evaluator):
+                if topic in job.notes:
+                    self._noted.append(topic)
+                    return job.notes[topic].text
+                evaluator = self._find_evaluator(job)
+                status = client.get_heartbeat(evaluator).status
+                # It has left this evaluation out, and may now wait for this site.
+                is_past = status.awaits not in (None, _NOTE + topic) and status.step == client.status.step
+                patience = client.timeout if status.finished or is_past else self._limit / 2
+                if waited > patience or not self._may_get_note(job, evaluator):
+                    break
+        return ""
+
+    def post_evaluation(self, topic: str, text: str) -> None:
+        """Give the other sites the `text` for which they wait in `await_evaluation`. This one may end right after."""
+        self._noted.append(topic)
+        known = self._client.job or Job()
+        if self._peers.site not in known.participants:
+            return
+        self.post_note(topic, text)
+        for job, waited in self._follow() if known.is_finished and len(known.participants) > 1 else ():
+            if topic in job.notes or waited > self._client.timeout:
+                break
+
+    def _find_writer(self, job: Job) -> str:
+        return self._find_first(job.members, lambda status: status.writes_notes)
+
+    def _find_evaluator(self, job: Job) -> str:
+        return self._find_first(job.participants, lambda status: status.is_host)
+
+    def _find_first(self, sites: Sequence[str], is_preferred: Callable[[SiteStatus], bool | None]) -> str:
+        """Return the oldest of the live `sites` that `is_preferred`, or else of all. Without any, it is this one."""
+        client = self._client
+        live = [site for site in sites if not self._peers.explain_failure(site)]
         statuses = {site: client.get_heartbeat(site).status for site in live} | {self._peers.site: client.status}
-        writer = min(live, key=lambda site: not statuses[site].writes_notes, default=self._peers.site)
-        status = statuses[writer]
+        return min(live, key=lambda site: not is_preferred(statuses[site]), default=self._peers.site)
+
+    def _may_get_note(self, job: Job, writer: str) -> bool:
+        """Return whether the `writer` of a note is another site, which has yet to go past this one's step."""
+        client = self._client
+        status = client.get_heartbeat(writer).status
         if writer == self._peers.site or status.stalled or status.is_interrupted:
             return False
         # An arrival follows the note in the log, and a heartbeat may overtake that.
@@ -249,8 +293,8 @@ class Polling:
             return other.awaits.removeprefix(_NOTE) not in self._noted
         return other.awaits == _ENDED_PASS and _get_ended_pass(local_status)[0] < _get_ended_pass(other)[0]
 
-    def _follow(self) -> Iterator[tuple[Job, float]]:
-        """Yield the job at short intervals, with the seconds since any member took a step."""
+    def _follow(self, find_awaited: Callable[[Job], str] | None = None) -> Iterator[tuple[Job, float]]:
+        """Yield the job at short intervals, with the seconds since any member took a step or the awaited evaluated."""
         client = self._client
         pause = client.system.make_event()  # The round in flight is the one thread that may call `client.wait`.
         steps = None
@@ -260,6 +304,8 @@ class Polling:
             job = client.job
             if job and job.attempt and not client.is_unreachable:
                 if steps != (steps := [client.get_heartbeat(site).status.step for site in job.members]):
+                    since = client.clock
+                if find_awaited and client.get_heartbeat(find_awaited(job)).status.activity == EVALUATES:
                     since = client.clock
                 outage.restart()
                 yield job, client.clock - since

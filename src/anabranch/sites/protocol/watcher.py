@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from anabranch.comm.processes import JOIN_SECONDS, read_join_seconds
 from anabranch.errors import CommunicationError, CoordinatorSilent
 from anabranch.sites.log.debug import trace
+from anabranch.sites.log.heartbeats import EVALUATES
 from anabranch.sites.log.job import Job, get_name, get_site
 from anabranch.sites.protocol.admission import GRACE_TIMEOUTS, Admission
 from anabranch.sites.protocol.links import Links
@@ -38,6 +39,7 @@ class JobWatcher:
         self._closed = closed
         self._missing = ""
         self._progress_clock = 0.0
+        self._evaluation_clock = 0.0
 
     @property
     def waiting_for(self) -> str:
@@ -68,6 +70,11 @@ class JobWatcher:
         """The time for which `follow` has seen no progress, without that in which it could not observe the others."""
         return self._client.clock - self._progress_clock
 
+    @property
+    def is_hung(self) -> bool:
+        """Whether the job has been idle for half of the `limit`, although none of its absent members has evaluated."""
+        return min(self.idle_seconds, self._client.clock - self._evaluation_clock) > self.limit / 2
+
     def follow(self) -> Iterator[Job]:
         """Yield the latest state of the job on each change, and at short intervals.
 
@@ -90,6 +97,9 @@ class JobWatcher:
                         last_progress = progress
                         idle.restart()
                         self._progress_clock = client.clock
+                    if any(client.get_heartbeat(site).status.activity == EVALUATES for site in self._list_absent()):
+                        idle.restart()
+                        self._evaluation_clock = client.clock
                     yield job
                 self.check_timeout(idle.read())
         finally:

@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor, nn
@@ -14,13 +14,18 @@ from anabranch.feed.split_feed import SplitFeed
 from anabranch.hosted.site import note_checkpoint, note_saved
 from anabranch.integrations.frameworks.adapter import Adapter, SiteOffer
 from anabranch.integrations.frameworks.attachment import Attachment, TrainerParts
+from anabranch.integrations.frameworks.evaluator import Evaluator
 from anabranch.integrations.frameworks.joined import JoinedTrainer, Length, count_steps
+from anabranch.integrations.frameworks.lightning.course import LightningCourse
 from anabranch.integrations.frameworks.lightning.losses import get_scaler
 from anabranch.integrations.frameworks.lightning.packages import find_classes
 from anabranch.integrations.frameworks.lightning.site import LightningSite
 from anabranch.integrations.frameworks.lightning.split import FirstPass, LightningSplit
 from anabranch.loop.progress import LoopProgress
 from anabranch.utils.framework_compat import find_averaged_model
+
+if TYPE_CHECKING:
+    from anabranch.loop.site.finals import Final
 
 
 class LightningAdapter(Adapter):
@@ -48,6 +53,7 @@ class LightningAdapter(Adapter):
         self.rank = trainer.global_rank
         self.resumes = states is not None
         self.checkpoint = trainer.ckpt_path
+        self.steps = trainer.global_step
 
     def make_offer(self) -> SiteOffer:
         trainer = self._trainer
@@ -61,6 +67,9 @@ class LightningAdapter(Adapter):
             reloads=trainer.reload_dataloaders_every_n_epochs > 0,
             is_half="16" in str(trainer.precision),
         )
+
+    def offer_course(self, progress: LoopProgress) -> None:
+        self._evaluator = Evaluator(progress, LightningCourse(self._trainer))
 
     def read_state(self, rank: int) -> bytes | None:
         return self._states[rank].cpu().numpy().tobytes() if rank < len(self._states) else None
@@ -93,7 +102,21 @@ class LightningAdapter(Adapter):
             feed.notes.note_restored_torch(torch.get_rng_state())
 
     def follow_job(self, attachment: Attachment, job: JoinedTrainer) -> None:
-        LightningSite(attachment, job, self._trainer, self._split)
+        LightningSite(attachment, job, self._evaluator, self._trainer, self._split)
+
+    def skip(self, final: "Final") -> None:
+        trainer = self._trainer
+        course = LightningCourse(trainer)
+        course.adopt(final.course)
+        loop = trainer.fit_loop
+        loop.epoch_progress.current.processed = course.epoch
+        loop.epoch_progress.current.completed = course.epoch
+        loop.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total.completed = final.steps
+        trainer.should_stop = True
+        for callback in trainer.checkpoint_callbacks:  # A script may load the last checkpoint too.
+            if not getattr(callback, "monitor", True):
+                callback.on_train_epoch_end(trainer, self.parts.module)
+                callback.on_validation_end(trainer, self.parts.module)
 
 
 def _measure_length(trainer: Any) -> Length:

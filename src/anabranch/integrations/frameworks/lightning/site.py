@@ -14,8 +14,11 @@ from anabranch.feed.loaders import find_length
 from anabranch.feed.shuffler import Shuffler
 from anabranch.hosted.site import HostedSite
 from anabranch.integrations.frameworks.attachment import Attachment
+from anabranch.integrations.frameworks.evaluator import Evaluation, Evaluator
 from anabranch.integrations.frameworks.joined import JoinedTrainer, count_steps
+from anabranch.integrations.frameworks.lightning.course import LightningCourse
 from anabranch.integrations.frameworks.lightning.split import LightningSplit
+from anabranch.optim.factories import switches_weights
 from anabranch.utils import framework_compat as compat
 from anabranch.utils.launch_info import is_hosted
 
@@ -43,7 +46,12 @@ class LightningSite:
     """The patches of `trainer`, which last as long as `attachment`. Construction is collective."""
 
     def __init__(
-        self, attachment: Attachment, job: JoinedTrainer, trainer: Any, split: LightningSplit | None = None
+        self,
+        attachment: Attachment,
+        job: JoinedTrainer,
+        evaluator: Evaluator[LightningCourse],
+        trainer: Any,
+        split: LightningSplit | None = None,
     ) -> None:
         self._split = split
         self._attachment = attachment
@@ -63,6 +71,10 @@ class LightningSite:
         if job.steps != job.own.steps and not job.is_open:
             attachment.replace(self._epoch, "max_steps", job.steps)
             attachment.replace(self._fit, "max_epochs", count_steps(job.steps, job.epoch_steps))
+        self._course = evaluator.course
+        self._evaluator = evaluator
+        self._is_averaged = False  # whether the running validation is one of several
+        attachment.after_last_round = self._evaluator.share_best
         self._adapt_loaders()
         attachment.wrap(self._fit, "on_advance_start", self._beginning_epoch)
         attachment.intercept(self._fit, "on_advance_end", self._end_epoch)
@@ -70,7 +82,7 @@ class LightningSite:
         attachment.intercept(self._epoch, "on_advance_end", self._end_batch)
         attachment.intercept(self._epoch, compat.IS_VALIDATION_DUE, lambda check, x: check(x) or self._is_late)
         attachment.intercept(self._epoch, "update_lr_schedulers", self._update_schedulers)
-        attachment.wrap(self._epoch.val_loop, "run", self._validating)
+        attachment.intercept(self._epoch.val_loop, "run", self._validate)
         attachment.wrap(self._epoch.val_loop, compat.END_VALIDATION, self._sharing_metrics)
         if split:
             attachment.wrap(compat.get_logger_connector(trainer), "on_batch_end", self._sharing_step_metrics)
@@ -160,6 +172,7 @@ class LightningSite:
         if split:
             self._follow_epochs(split)
         self._job.begin_batch()
+        self._evaluator.follow_job()
         if not self._is_behind:
             self._job.skip_idle_step()
         if not self._is_behind and split is None:
@@ -215,6 +228,7 @@ class LightningSite:
         raise StopIteration
 
     def _end_batch(self, end: Any, fetcher: Any) -> None:
+        self._evaluator.follow_job()
         is_due = getattr(self._epoch, compat.IS_VALIDATION_DUE)
         if self._is_behind:
             self._owes_validation |= bool(is_due(fetcher))
@@ -273,20 +287,42 @@ class LightningSite:
         for _ in range(count):
             update(interval, update_plateau_schedulers)
 
-    @contextmanager
-    def _validating(self) -> Iterator[None]:
-        if self._is_late:  # Its metrics lack the other sites, so they neither stop training nor choose a model.
+    def _validate(self, run: Any) -> Any:
+        """Call the validation loop's `run`, or take the metrics of the site that validates for all."""
+        trainer = self._trainer
+        # Any hook of a validation may switch the weights of such an optimizer, which changes their last bits.
+        self._is_averaged = not self._evaluator.is_for_all or any(map(switches_weights, trainer.optimizers))
+        if self._is_late:  # It lacks the other sites, so it neither stops training nor chooses a model.
             self._is_new = False
             self._job.prepare_late_evaluation()
-            yield
-            return
+            return run() if self._is_averaged else []
         self._is_new = self._job.prepare_evaluation("val_check_interval")
-        yield
+        outputs = list[Any]()
+
+        def validate() -> Evaluation:
+            outputs.extend(run())
+            return Evaluation(trainer.callback_metrics, bool(trainer.should_stop))
+
+        if self._is_averaged:
+            validate()
+        else:
+            trainer.should_stop |= self._evaluator.share("validation", validate, self._follow_validation)
         self._share_stop()
+        return outputs
+
+    def _follow_validation(self, _evaluation: Evaluation) -> None:
+        """Save what is due after another site's validation. The other hooks would look for its batches."""
+        trainer = self._trainer
+        with compat.in_validation_mode(self._epoch.val_loop):
+            self._course.show_metrics()
+            for callback in trainer.checkpoint_callbacks:
+                callback.on_validation_end(trainer, trainer.lightning_module)
 
     @contextmanager
     def _sharing_metrics(self) -> Iterator[None]:
         yield
+        if not self._is_averaged:
+            return
         trainer = self._trainer
         loaders = compat.get_loaders(self._epoch.val_loop).flattened
         examples = sum(find_length(getattr(loader, "dataset", loader)) or 1 for loader in loaders)

@@ -14,7 +14,9 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from anabranch.hosted.site import HostedSite
 from anabranch.integrations.frameworks.attachment import Attachment
+from anabranch.integrations.frameworks.evaluator import Evaluation, Evaluator
 from anabranch.integrations.frameworks.joined import JoinedTrainer
+from anabranch.integrations.frameworks.transformers.course import TrainerCourse
 from anabranch.integrations.frameworks.transformers.patches import TrainingCall
 from anabranch.integrations.frameworks.transformers.scale import read_loss_tokens
 from anabranch.integrations.frameworks.transformers.split import (
@@ -50,6 +52,7 @@ class TrainerSite:
         self,
         attachment: Attachment,
         job: JoinedTrainer,
+        evaluator: Evaluator[TrainerCourse],
         call: TrainingCall,
         loader: Any,
         split: TrainerSplit | None = None,
@@ -77,12 +80,14 @@ class TrainerSite:
         self._shufflers = job.make_shufflers([loader], attachment.undo, trainer.args.data_seed or trainer.args.seed)
         if job.steps != job.own.steps:
             self._change_length()
+        self._course = evaluator.course
+        self._evaluator = evaluator
         ignore_padding(attachment, trainer)
         attachment.intercept(trainer, RUN_EPOCH, self._run_or_skip_epoch)
         attachment.intercept(trainer, "get_batch_samples", self._get_or_skip_batches)
         attachment.intercept(trainer, "evaluation_loop", self._count_examples)
         attachment.intercept(trainer, "log", self._log_means)
-        attachment.wrap(trainer, "evaluate", self._evaluating)
+        attachment.intercept(trainer, "evaluate", self._evaluate)
         attachment.wrap(trainer, LOG_SAVE_EVALUATE, self._deciding)
         attachment.wrap(trainer, FINALIZE_TRAINING, self._ending)
         attachment.wrap(trainer, SAVE_CHECKPOINT, self._saving)
@@ -167,8 +172,10 @@ class TrainerSite:
             )
         if self._split:
             self._split.share_loss()
-        if trainer.args.load_best_model_at_end:
-            self._agree_on_best()
+        if self._course.list_best():
+            self._attachment.end_training()
+            self._evaluator.share_best()
+        self._course.has_ended = True
         steps = state.global_step - self._first_step
         if 0 < self._skipped < steps:  # The trainer divides its loss by all steps.
             scale_total_loss(trainer, steps / (steps - self._skipped))
@@ -260,6 +267,7 @@ class TrainerSite:
 
     def _get_or_skip_batches(self, get_batches: Any, *args: Any, **kwargs: Any) -> Any:
         self._job.begin_batch()
+        self._evaluator.follow_job()
         batches: Any = None if self._split else get_batches(*args, **kwargs)
         if not self._is_behind:
             self._job.skip_idle_step()
@@ -359,8 +367,12 @@ class TrainerSite:
     @contextmanager
     def _deciding(self) -> Iterator[None]:
         trainer = self._trainer
+        self._evaluator.follow_job()
         self._note_early_end()
         self._share_request()
+        if trainer.control.should_save and self._is_behind and not trainer.control.should_training_stop:
+            self._postponed.add("should_save")  # The weights are of a later step than the checkpoint's name.
+            trainer.control.should_save = False
         if trainer.control.should_evaluate:
             trainer.control.should_evaluate = self._prepare_evaluation()
         may_stop = self._decides and trainer.control.should_evaluate and not trainer.control.should_training_stop
@@ -385,6 +397,8 @@ class TrainerSite:
         if self._is_behind and not is_last:  # The weights are already those of the job's step.
             self._postponed.add("should_evaluate")
             return False
+        if self._is_late and self._evaluator.is_for_all and not is_last:  # Another site has made it.
+            return False
         if self._is_late and self._decides and not is_last:
             self._evaluate_without_deciding()
             return False
@@ -402,8 +416,37 @@ class TrainerSite:
         finally:
             handler.callbacks = callbacks
 
+    def _evaluate(self, evaluate: Any, *args: Any, **kwargs: Any) -> Any:
+        """Call the trainer's `evaluate`, or take the metrics of the site that evaluates for all."""
+        if not self._evaluator.is_for_all:
+            with self._averaging():
+                return evaluate(*args, **kwargs)
+        trainer = self._trainer
+        self._evaluator.follow_job()
+        if self._is_behind and self._course.metrics:  # That of `eval_on_start` is long past.
+            return dict(self._course.metrics)
+        results = list[Any]()
+
+        def run() -> Evaluation:
+            results.append(evaluate(*args, **kwargs))
+            return Evaluation(results[0] or {}, trainer.control.should_training_stop)
+
+        def follow(evaluation: Evaluation) -> None:
+            results.append(evaluation.metrics)
+            for each in (trainer.model, trainer.optimizer):  # Either may change the weights for an evaluation.
+                getattr(each, "eval", lambda: None)()
+            trainer.log(evaluation.metrics)
+            handler = trainer.callback_handler
+            trainer.control = handler.on_evaluate(trainer.args, trainer.state, trainer.control, evaluation.metrics)
+
+        kind = args[2] if len(args) > 2 else kwargs.get("metric_key_prefix", "eval")
+        had_stop = trainer.control.should_training_stop
+        wants_stop = self._evaluator.share(str(kind), run, follow)
+        trainer.control.should_training_stop = had_stop or wants_stop
+        return results[0]
+
     @contextmanager
-    def _evaluating(self) -> Iterator[None]:
+    def _averaging(self) -> Iterator[None]:
         self._is_evaluating = True
         try:
             yield
@@ -426,28 +469,6 @@ class TrainerSite:
             replica = self._attachment.replica
             logs.update(batch_share=replica.batch_share, rate_factor=replica.rate_factor)
         log(logs, *args, **kwargs)
-
-    def _agree_on_best(self) -> None:
-        """Have all sites load the same checkpoint, although some may have missed the best."""
-        trainer = self._trainer
-        state = trainer.state
-        prefix = Path(get_output_folder(trainer, self._call.trial), PREFIX_CHECKPOINT_DIR)
-        local_best = int(state.best_model_checkpoint.rpartition("-")[2]) if state.best_model_checkpoint else 0
-        favorites = {site: int(x.get("step", 0)) for site, x in self._job.gather("best", {"step": local_best}).items()}
-        if len(set(favorites.values())) == 1:
-            return
-        name = "eval_" + trainer.args.metric_for_best_model.removeprefix("eval_")
-        evaluated = {str(entry["step"]): entry[name] for entry in state.log_history if name in entry}
-        held = {step: x for step, x in reversed(evaluated.items()) if Path(f"{prefix}-{step}").is_dir()}
-        first, *others = self._job.gather("checkpoints", held).values()
-        common = [step for step in first if all(step in each for each in others)]
-        best = (max if trainer.args.greater_is_better else min)(common, key=first.__getitem__, default=None)
-        state.best_model_checkpoint = best and f"{prefix}-{best}"
-        state.best_global_step = best and int(best)
-        state.best_metric = best and first[best]
-        listed = ", ".join(f"step {step:,} at {site}" for site, step in favorites.items() if step)
-        outcome = f"load step {best}, the best that all have" if best else "keep the final weights"
-        self._job.warn(f"The sites' best checkpoints differ ({listed}), as some were absent. They {outcome}.")
 
 
 class _StretchedScheduler:

@@ -6,6 +6,7 @@ empty text. A text from the coordinator instead names a file that is no longer t
 
 The site's text may also be "mismatch" and some words on how its program differs. Or it is "visit", the step that the
 site has saved, and 1 if it trains. The answer to that is the offer's edition, or "finished" once the job has.
+For "final" and the number of a training, the answer is the size of its result or 0, and then its bytes.
 
 The coordinator keeps only as many bytes in flight as delay its link by a little, as in LEDBAT (RFC 6817, without its
 filters). A full queue there would hold up the rounds and the heartbeats of the sites that already train.
@@ -36,6 +37,7 @@ from anabranch.sites.transport.relay.tokens import Relay
 _OFFER = "offer"
 FINISHED = "finished"
 _VISIT = re.compile(r"visit (\d{1,15}) ([01])")
+_FINAL = re.compile(r"final (\d{1,9})")
 _MISMATCH = "mismatch "
 _MAX_WORDS = 64
 _PIECE_BYTES = 32 << 10
@@ -85,11 +87,13 @@ class Reports:
         mismatches: The words on each program that differs from the host's.
         visits: The last call of each.
         is_finished: Whether the host's command has finished the job.
+        find_final: Function that returns the file for the result of the host's training with some number.
     """
 
     mismatches: dict[str, list[str]] = field(default_factory=dict)
     visits: dict[str, Visit] = field(default_factory=dict)
     is_finished: bool = False
+    find_final: Callable[[int], Path] | None = None
 
 
 class FileChanged(Exception):
@@ -143,19 +147,41 @@ async def serve_files(connection: web.WebSocketResponse, shared: SharedFiles, re
     elif request.startswith(_MISMATCH):
         reports.mismatches[name] = request.split()[1:][:_MAX_WORDS]
         await connection.send_str("")
+    elif final := _FINAL.fullmatch(request):
+        await _send_final(connection, reports.find_final(int(final[1])) if reports.find_final else None)
     else:
-        window = _Window()
         try:
-            async for piece in _iter_pieces(shared, _parse_request(request)):
-                while window.is_full:
-                    await _receive_text(connection)
-                    window.acknowledge()
-                window.add(len(piece))
-                await connection.send_bytes(piece)
+            await _send_blocks(connection, _iter_blocks(shared, _parse_request(request)))
         except FileChanged as error:
             await connection.send_str(str(error))
     while True:  # The site closes the connection once it has everything.
         await _receive_text(connection)
+
+
+async def _send_final(connection: web.WebSocketResponse, path: Path | None) -> None:
+    if not (path and path.is_file()):
+        await connection.send_str("0")
+        return
+    with path.open("rb") as file:
+
+        async def iter_blocks() -> AsyncIterator[bytes]:
+            while block := await asyncio.to_thread(file.read, _BLOCK_BYTES):
+                yield block
+
+        await connection.send_str(str(os.fstat(file.fileno()).st_size))
+        await _send_blocks(connection, iter_blocks())
+
+
+async def _send_blocks(connection: web.WebSocketResponse, blocks: AsyncIterator[bytes]) -> None:
+    window = _Window()
+    async for block in blocks:
+        for first in range(0, len(block), _PIECE_BYTES):
+            while window.is_full:
+                await _receive_text(connection)
+                window.acknowledge()
+            piece = block[first : first + _PIECE_BYTES]
+            window.add(len(piece))
+            await connection.send_bytes(piece)
 
 
 async def _receive_text(connection: web.WebSocketResponse) -> str:
@@ -173,15 +199,13 @@ def _parse_request(text: str) -> list[tuple[str, int]]:
     raise Malformed("an invalid request for files")
 
 
-async def _iter_pieces(shared: SharedFiles, wanted: Sequence[tuple[str, int]]) -> AsyncIterator[bytes]:
+async def _iter_blocks(shared: SharedFiles, wanted: Sequence[tuple[str, int]]) -> AsyncIterator[bytes]:
     files = {each.digest: each for each in shared.offer.files}
     for digest, start in wanted:
         if digest not in files:
             raise FileChanged(digest[:64])
         for offset in range(start, files[digest].size, _BLOCK_BYTES):
-            block = await asyncio.to_thread(_read_block, shared, files[digest], offset)
-            for first in range(0, len(block), _PIECE_BYTES):
-                yield block[first : first + _PIECE_BYTES]
+            yield await asyncio.to_thread(_read_block, shared, files[digest], offset)
 
 
 def _read_block(shared: SharedFiles, offered: OfferedFile, offset: int) -> bytes:
@@ -243,17 +267,38 @@ async def fetch_files(relay: Relay, wanted: Sequence[tuple[OfferedFile, int]], w
     async with open_websocket(relay, messages.FILES_PATH, {}, _DIAL_SECONDS) as connection:
         await connection.send_str(json.dumps([(each.digest, start) for each, start in wanted], separators=(",", ":")))
         for each, start in wanted:
-            missing = each.size - start
-            while missing:
-                piece = await _receive(connection, _SILENT_SECONDS)
-                if isinstance(piece, str):
-                    raise FileChanged(piece)
-                if not 0 < len(piece) <= missing:
-                    raise DialError("busy", "it has sent other bytes than it had offered")
-                write(piece)
-                missing -= len(piece)
-                with suppress(ConnectionError):  # The next read reports it.
-                    await connection.send_str("")
+            await _receive_bytes(connection, each.size - start, write)
+
+
+async def fetch_final(relay: Relay, number: int, write: Callable[[bytes], object]) -> bool:
+    """Pass the result of the training with that `number` to `write`, and return whether `relay` has had that.
+
+    Raises:
+        DialError: The connection has failed in the middle.
+    """
+    size = ""
+    try:
+        async with open_websocket(relay, messages.FILES_PATH, {}, _VISIT_SECONDS) as connection:
+            await connection.send_str(f"final {number}")
+            size = str(await _receive(connection, _DIAL_SECONDS)).lstrip("0")
+            await _receive_bytes(connection, int(size) if size.isdecimal() else 0, write)
+    except DialError:
+        if size:
+            raise
+    return size.isdecimal()
+
+
+async def _receive_bytes(connection: ClientWebSocketResponse, missing: int, write: Callable[[bytes], object]) -> None:
+    while missing:
+        piece = await _receive(connection, _SILENT_SECONDS)
+        if isinstance(piece, str):
+            raise FileChanged(piece)
+        if not 0 < len(piece) <= missing:
+            raise DialError("busy", "it has sent other bytes than it had offered")
+        write(piece)
+        missing -= len(piece)
+        with suppress(ConnectionError):  # The next read reports it.
+            await connection.send_str("")
 
 
 async def _receive(connection: ClientWebSocketResponse, seconds: float) -> str | bytes:
