@@ -1,5 +1,6 @@
 """What a Trainer decides when it is a site. Its partner is a plain loop, since a process can have only one Trainer."""
 
+import importlib
 import inspect
 from contextlib import ExitStack
 from functools import wraps
@@ -52,6 +53,7 @@ def run_partner(site, after_step, tokenizer=None):
 
 @pytest.fixture
 def site():
+    importlib.import_module("torch._dynamo")  # Two threads that import it at once can deadlock.
     coordinator = Coordinator()
     yield {"join": coordinator.address, "min_sites": 2}
     coordinator.stop()
@@ -91,20 +93,23 @@ def test_early_stopping_sees_the_mean_and_stops_all_sites(site, tmp_path):
     assert trainer.state.best_global_step == 2
 
 
-def test_sites_load_the_best_checkpoint_that_all_have(site, tmp_path):
-    def lack_the_best(job, step):
+@pytest.mark.parametrize("loss", [-1.0, 1e9])
+def test_site_that_has_missed_the_best_model_gets_it_at_the_end(loss, site, tmp_path):
+    best = {"layer.weight": torch.full((1, 8), 7.0), "": torch.tensor(list(f"[{loss}, 2]".encode()), dtype=torch.uint8)}
+    received = {}
+
+    def compare_best(job, step):
         if step % 4 == 0:
             job.average({"eval_loss": 100.0 * step}, 32)
         if step == 12:
-            job.gather("best", {"step": 8})
-            job.gather("checkpoints", {"8": 400, "12": 600})
+            received.update(job._progress.sites.closing.fetch_from_first([loss, 2], lambda: best))
 
-    partner = start(run_partner, site, lack_the_best)
+    partner = start(run_partner, site, compare_best)
     trainer = make_trainer(tmp_path, site, eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True)
     trainer.train()
-    saved = [safetensors.torch.load_file(tmp_path / f"checkpoint-{step}/model.safetensors") for step in (8, 12)]
-    assert torch.equal(trainer.model.layer.weight, saved[0]["layer.weight"])
-    assert torch.equal(partner.result(scale_timeout(60))[1][:8], saved[1]["layer.weight"][0])
+    partner.result(scale_timeout(60))
+    assert trainer.state.best_global_step == (2 if loss < 0 else 4)
+    assert torch.equal(trainer.model.layer.weight, (received or best)["layer.weight"])
 
 
 def test_trainer_with_another_tokenizer_is_refused(site, tmp_path):

@@ -1,6 +1,7 @@
 """What the launcher changes in each Python process of its command: its files in a check, its seeds and its uploads."""
 
 import json
+import re
 import sys
 import time
 from contextlib import closing
@@ -136,3 +137,20 @@ accelerator.log({"loss": 1.0})
     assert run(tmp_path / "friend", program).count("Only the host publishes") == 1
     assert (tmp_path / "friend/saved/model.safetensors").exists()
     assert not any(Path(tmp_path, "friend/logs").iterdir())
+
+
+def test_neither_a_filter_nor_an_unused_old_trainer_nor_compiling_is_in_the_way(tmp_path):
+    (tmp_path / "code/transformers").mkdir(parents=True)
+    (tmp_path / "code/transformers/__init__.py").write_text("__version__ = '4.56.2'")
+    (tmp_path / "code/transformers/trainer.py").write_text("class Trainer:\n def train(self): ...")
+    program = """
+import contextlib, warnings, torch, transformers.trainer, anabranch.utils.notices
+warnings.simplefilter("ignore")
+anabranch.utils.notices.notice("A step was not saved.")
+torch.compile(lambda x: x * len(os.environ.get("HF_ENDPOINT")), fullgraph=True, backend="eager")(torch.ones(1))
+with contextlib.suppress(SystemExit):
+    transformers.trainer.Trainer().train()
+"""
+    assert re.search(
+        r"(?s)note: A step was not saved.*needs transformers 5.3", run(tmp_path / "code", program, check="result")
+    )

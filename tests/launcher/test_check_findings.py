@@ -136,15 +136,11 @@ def test_trainer_whose_rare_microbatch_cannot_be_cut_takes_whole_ones(check):
 
 
 @starts_processes
-@pytest.mark.parametrize(
-    ("options", "verdict"),
-    [("pickled short-epochs", "same"), rarely("deleted", "same"), ("deleted short-epochs", "unchecked")],
-)
-def test_program_neither_overwrites_nor_deletes_an_older_file(options, verdict, check, tmp_path):
+@pytest.mark.parametrize("options", ["pickled short-epochs", rarely("deleted"), "deleted short-epochs"])
+def test_program_neither_overwrites_nor_deletes_an_older_file(options, check, tmp_path):
     (tmp_path / "model.pkl").write_text("last week's")
     report = check(*RECIPE, "plain", *options.split())
-    assert report.verdict == verdict
-    assert ("model.pkl" in report.cause) == (verdict == "unchecked")
+    assert report.verdict == "same"
     assert (tmp_path / "model.pkl").read_text() == "last week's"
 
 

@@ -85,6 +85,13 @@ def test_program_that_would_train_apart_is_stopped_with_a_remedy(program, messag
     assert "Traceback" not in output
 
 
+@pytest.mark.parametrize("options", [LOOPBACK, UNCHECKED])
+def test_reason_of_a_refusal_follows_the_output_of_torchrun(options, start, tmp_path):
+    (tmp_path / "plain.py").write_text("import torch; torch.optim.SGD(torch.nn.Linear(1, 1).parameters()).step()")
+    output = start("host", *options, "--", *TORCHRUN, "../plain.py").finish(1)
+    assert "replica = anabranch.spread(model, optimizer)" in output.rpartition("exitcode")[2]
+
+
 def test_steps_after_the_job_need_an_option(start):
     refused = start("host", *UNCHECKED, "--", *LOOP, "--probe")
     allowed = start("host", *UNCHECKED, "--allow-other-steps", "--", *LOOP, "--probe", place="allowed")

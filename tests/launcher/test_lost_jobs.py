@@ -198,6 +198,7 @@ def test_trainer_without_checkpoints_continues_at_the_friend(life, name, strateg
     words = re.search(r"\n  anabranch (host --take-over .*)", friend.finish(1))[1].split()
     output = flatten(life.start("b", *words, "--listen", "127.0.0.1:0", EPOCHS="400").finish())
     assert "The job has finished" in output
+    assert "This site uploads nothing to a hub, and reports to no tracker. --publish" in output
     [offer] = life.folder.glob("b/job-*/.anabranch/job-1/offer.json")
     assert Offer.parse(json.loads(offer.read_text())["offer"]).command[0] == "python"
     assert int(re.search(r"This site resumes from step ([\d,]+)", output)[1].replace(",", "")) > 150

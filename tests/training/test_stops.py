@@ -149,3 +149,16 @@ def test_hung_site_is_named_and_replaced_but_an_evaluation_is_no_stall(relay, tm
     assert any("Waiting for the stalled site 1." in str(each.message) for each in recwarn)
     assert torch.equal(train(relay, 1).weights, first.result(scale_timeout(60)).weights)
     assert isinstance(hung.exception(scale_timeout(60)), Crash)
+
+
+def test_site_that_evaluates_for_longer_than_the_limit_of_a_wait_is_not_dropped(relay, monkeypatch):
+    def evaluate(replica):
+        if replica.steps == 6:
+            replica.model.eval()
+            time.sleep(1.5 * limit)
+            replica.model.train()
+
+    limit = scale_timeout(4)
+    monkeypatch.setenv("ANABRANCH_JOIN_SECONDS", str(limit))
+    runs = start(train, relay, 0), start(train, relay, 1, before_step=evaluate)
+    assert torch.equal(*(run.result(scale_timeout(60)).weights for run in runs))

@@ -30,7 +30,6 @@ from anabranch.utils.launch_info import (
     detach_from_slurm_step,
     get_launcher_rank,
     ignoring_launcher,
-    is_hosted,
 )
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import Notice
@@ -234,10 +233,6 @@ def _report(error: AnabranchError, rank: int) -> None:
     message = f"{stamp}anabranch: {error}" + ("" if rank == 0 or error.of_rank is not None else f" (rank {rank})")
     lost = error.lost if isinstance(error, RunLost) else error.who if isinstance(error, PeerLost) else ""
     ExitReport(error.exit_code, message, lost).send()
-    if is_hosted() and count_torchrun_ranks() and not isinstance(error, Interrupted):
-        from anabranch.hosted.site import HostedSite
-
-        HostedSite.read().leave_reason(str(error))
 
 
 def _abort_torch_ranks(error: AnabranchError) -> int:

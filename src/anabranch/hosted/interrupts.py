@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from types import FrameType
+from typing import cast
 
 from anabranch.hosted.site import process
 from anabranch.utils.launch_info import read_heartbeat_seconds
@@ -37,7 +38,7 @@ class PatientHandler:
             self._step_deadline = now + read_heartbeat_seconds()
         else:
             self._timer.cancel()
-            if not self._is_retry or now > self._step_deadline or process.find_open_step() != self._step:
+            if not (self._is_retry and self._awaits_step()):
                 self._step = None
         self._is_retry = False
         if self._step is None:
@@ -49,9 +50,18 @@ class PatientHandler:
                 return
         self._timer = _call_later(_RETRY_SECONDS, partial(self._retry, number))
 
+    def _awaits_step(self) -> bool:
+        is_due = time.monotonic() > self._step_deadline
+        return self._step is not None and not is_due and process.find_open_step() == self._step
+
     def _retry(self, number: int) -> None:
-        self._is_retry = True
-        signal_self(number)
+        """Send the signal again, but not while the step lasts. It could then merge with the user's second one."""
+        canceled = cast(threading.Timer, threading.current_thread()).finished
+        while self._awaits_step() and not canceled.wait(_RETRY_SECONDS):
+            pass
+        if not canceled.is_set():
+            self._is_retry = True
+            signal_self(number)
 
 
 def signal_later(number: int, seconds: float) -> threading.Timer:

@@ -16,7 +16,8 @@ from anabranch.errors import AnabranchError
 from anabranch.hosted.site import NOT_JOINED, ClipCall, HostedSite, process
 from anabranch.launcher.attempts import EarlierFiles
 from anabranch.launcher.lines import append_to_log, say
-from anabranch.utils.launch_info import get_launcher_rank
+from anabranch.utils.launch import error_listeners
+from anabranch.utils.launch_info import count_torchrun_ranks, get_launcher_rank
 from anabranch.utils.notices import set_notice_printer
 from anabranch.utils.platforms import interrupt_on_console_close
 from anabranch.utils.status import set_default_printer
@@ -132,6 +133,8 @@ def _route_messages() -> None:
         else:
             show_error(kind, error, traceback)
 
+    if count_torchrun_ranks():
+        error_listeners.append(lambda text: HostedSite.read().leave_reason(text.partition("anabranch: ")[2]))
     set_default_printer(report)
     set_notice_printer(show_notice)
     sys.excepthook = show_own_error

@@ -28,6 +28,9 @@ _RUN_DIRECTORY_SUFFIX = (
     ".folder"  # suffix of the file, next to the exit report, that holds the path of the run directory
 )
 
+error_listeners = list[Callable[[str], None]]()
+"""The functions that get each error with which a command of Anabranch ends."""
+
 
 @dataclass(frozen=True)
 class ExitReport:
@@ -71,6 +74,8 @@ class ExitReport:
                 pass
         if self.message:
             print_error(self.message)
+            for listener in error_listeners:
+                listener(self.message)
 
 
 def report_run_directory(path: Path) -> None:
