@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 from weakref import WeakSet
 
@@ -47,8 +47,6 @@ from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from anabranch.job.elastic_group import ElasticGroup
     from anabranch.loop.averages import Averages
     from anabranch.loop.loop_arguments import LoopArguments
@@ -719,59 +717,10 @@ def start_managing(replica: Spread, arguments: "LoopArguments | None", site: "Si
             replica._checkpoints.await_data()
 
 
-def watch_hosted_training(replica: Spread) -> None:
-    """Tell the launcher that the training of `replica` has begun, and later whether it has finished."""
-    from anabranch.hosted.interrupts import delay_interrupts
-    from anabranch.hosted.site import HostedSite, note_saved, process  # A loop without the launcher needs none.
-
-    hosted = HostedSite.read()
-    progress = replica._progress
-    hosted.leave_receipt("joined")
-    hosted.leave_receipt("unfinished")
-    if hosted.read_note("saved") is None:
-        note_saved(0, hosted.folder)
-    process.has_trained = True
-    process.open_site()
-    process.can_save = progress.can_save
-    process.find_open_step = progress.find_open_step
-    restore_interrupts = delay_interrupts()
-
-    def note_end(error: BaseException | None) -> None:
-        if progress.has_ended:
-            hosted.withdraw_receipt("unfinished")
-        if progress.has_ended and error is None:
-            _save_final(replica, hosted.get_final_path())
-            process.end_training()
-
-    def end_job(error: BaseException | None) -> None:
-        atexit.unregister(end_without_finish)
-        restore_interrupts()
-        process.can_save = lambda: True
-        process.find_open_step = lambda: None
-        process.open_sites -= 1
-        note_end(error)
-
-    end_without_finish = atexit.register(partial(note_end, None))  # A loop with `steps` needs none.
-    call_at_end(replica, end_job)
-
-
-def _save_final(replica: Spread, path: "Path") -> None:
-    from anabranch.loop.site.finals import Final
-
-    progress = replica._progress
-    if sites := progress.sites:
-        module = sites.state.collect_result()
-        final = Final(progress.steps, progress.order, progress.describe(), module, sites.loop.export_course())
-        if progress.workers.process == 0:
-            final.write(path)
-
-
-def skip_hosted_training(replica: Spread, final: "Final") -> None:
+def end_with_result(replica: Spread, final: "Final") -> None:
     """End the training of `replica` before its first step, with the `final` result that its job has had. Collective."""
-    from anabranch.hosted.site import HostedSite, process
     from anabranch.job.site_state import SiteState
-    from anabranch.loop.site.generators import skip_training
-    from anabranch.utils.status import announce
+    from anabranch.loop.site.generators import skip_training  # A loop without sites needs neither.
 
     setup = replica._setup
     assert setup.site_processes is not None
@@ -781,17 +730,6 @@ def skip_hosted_training(replica: Spread, final: "Final") -> None:
         replica._progress.restore(final.order, final.steps, final.place)
         SiteState(setup.module, setup.site_processes, setup.averages).load(final.module)
     skip_training(replica._runners[0].flat.parameters[0].device)
-    if replica._progress.workers.process == 0:
-        announce(f"The job has finished training {process.job_number}, so this site takes its result.")
-    HostedSite.read().leave_receipt("skipped")
-    process.has_trained = True
-    process.open_site()
-
-    def end_job(_error: BaseException | None) -> None:
-        process.open_sites -= 1
-
-    call_at_end(replica, end_job)
-    process.end_training()
 
 
 def watch_hosted_loop(replica: Spread) -> None:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from anabranch.errors import CheckpointError, CommunicationError, StorageError
+from anabranch.errors import CheckpointError, CommunicationError
 from anabranch.hosted.site import HostedSite, process
 from anabranch.models import extra_state
 from anabranch.sites import DialError, Relay, fetch_final
@@ -47,14 +47,14 @@ class Final(NamedTuple):
     course: Mapping[str, Tensor]
 
     def write(self, path: Path) -> None:
-        """Save it at `path`, if there is room."""
+        """Save it at `path`, if that is possible."""
         header = {"format": FORMAT, "steps": self.steps, "order": self.order, "place": self.place}
         tensors = {f"{part}/{name}": x for part in _PARTS for name, x in getattr(self, part).items()}
         try:
             make_folder(path.parent)
             write_tensors(path, tensors | {_HEADER: extra_state.encode(_HEADER, header)})
-        except StorageError as error:
-            notice(f"{error} A site that arrives in a later training cannot get the result of this one from here.")
+        except Exception as error:  # The script has yet to save its model.
+            notice(f"This training's result was not kept for a site that arrives in a later one: {error}")
 
     @classmethod
     def read(cls, path: Path) -> "Final":

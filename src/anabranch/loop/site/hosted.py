@@ -13,10 +13,11 @@ from torch import nn
 from anabranch.errors import JobFinished, UsageError
 from anabranch.hosted.site import HostedSite, process
 from anabranch.loop.arguments import TRAINING_NUMBER, Resolved, SiteOptions, StrategyRequest, format_strategy
-from anabranch.loop.handle import Spread, list_abandoned, skip_hosted_training, watch_hosted_loop, watch_hosted_training
+from anabranch.loop.handle import Spread, list_abandoned, watch_hosted_loop
 from anabranch.loop.saving.old_outputs import choose_out
 from anabranch.loop.saving.site_copy import SiteCopy
 from anabranch.loop.site.finals import Final, find_final
+from anabranch.loop.site.hosted_training import skip_hosted_training, watch_hosted_training
 from anabranch.loop.wrappers import check_module, find_ddp_group, unwrap_optimizers
 from anabranch.sites import JobDefinition, Lobby, Relay, check_same_coordinator, find_coordinator, find_token_address
 from anabranch.strategies.registry import catalogue

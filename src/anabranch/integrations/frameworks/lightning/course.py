@@ -4,7 +4,6 @@ import re
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from pickle import UnpicklingError
 from typing import Any
 
 import torch
@@ -49,6 +48,8 @@ class LightningCourse(Course):
     def write_best(self, number: int, best: Best, weights: Mapping[str, Tensor]) -> None:
         trainer = self._trainer
         callback = self._callbacks[number]
+        if callback.best_model_score is not None and _get_sign(callback) * float(callback.best_model_score) < best.loss:
+            return  # Only this site can read its better model.
         save = trainer.strategy.save_checkpoint
 
         def save_best(content: dict[str, Any], *args: Any, **keywords: Any) -> None:
@@ -100,7 +101,7 @@ def _get_sign(callback: Any) -> int:
 def _find_best(callback: Any) -> Best | None:
     if not (callback.best_model_path and callback.best_model_score is not None):
         return None
-    with suppress(OSError, RuntimeError, UnpicklingError):
+    with suppress(Exception):  # A plugin may have written it elsewhere, or in another format.
         content = _read_checkpoint(callback.best_model_path)
         loss = _get_sign(callback) * float(callback.best_model_score)
         return Best(loss, content["global_step"], content["epoch"], Path(callback.best_model_path).stem)

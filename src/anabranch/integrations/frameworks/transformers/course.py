@@ -57,6 +57,8 @@ class TrainerCourse(Course):
 
     def write_best(self, _number: int, best: Best, weights: Mapping[str, Tensor]) -> None:
         trainer = self._trainer
+        if trainer.state.best_model_checkpoint and self._sign * trainer.state.best_metric < best.loss:
+            return  # Only this site can read its better model.
         folder = self._locate(int(best.step))
         trainer.save_model(str(folder), _internal_call=True)
         for prefix, path in _iter_files(folder) if trainer.args.should_save and weights else ():
