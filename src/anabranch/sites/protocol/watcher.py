@@ -56,6 +56,11 @@ class JobWatcher:
         job = self._client.job
         return [site for site in job.list_absent() if site != get_site(self._client.process)] if job else []
 
+    def _is_evaluating(self, site: str) -> bool:
+        client = self._client
+        is_current = not (client.is_unreachable or client.is_silent(site))  # A dead site keeps its last heartbeat.
+        return is_current and client.get_heartbeat(site).status.activity == EVALUATES
+
     def _describe_absent(self) -> str:
         if stalled := self.list_stalled():
             return f"the stalled {'site' if len(stalled) == 1 else 'sites'} {format_name_list(stalled)}"
@@ -97,7 +102,7 @@ class JobWatcher:
                         last_progress = progress
                         idle.restart()
                         self._progress_clock = client.clock
-                    if any(client.get_heartbeat(site).status.activity == EVALUATES for site in self._list_absent()):
+                    if any(map(self._is_evaluating, self._list_absent())):
                         idle.restart()
                         self._evaluation_clock = client.clock
                     yield job
