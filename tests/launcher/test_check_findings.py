@@ -154,7 +154,7 @@ for step in range({steps}):
     for parameter, gradient in zip(model.parameters(), gradients):
         parameter.data -= 0.01 * gradient
 {ending}
-open("ended", "w").close()
+open("ended.lock", "w").close()  # The check would delete a file of another kind.
 """
 BACKWARD = "loss.backward(); gradients = [p.grad for p in model.parameters()]"
 
@@ -174,7 +174,7 @@ def test_loop_without_an_optimizer_overwrites_nothing(steps, differentiate, endi
     with pytest.raises(CheckFailed) as failure:
         check(PYTHON, "-c", OWN_UPDATES.format(steps=steps, differentiate=differentiate, ending=ending))
     assert (failure.value.code, failure.value.may_be_own) == (3, False)
-    assert {path.name for path in tmp_path.iterdir()} == ({"model.npy"} if is_stopped else {"model.npy", "ended"})
+    assert {path.name for path in tmp_path.iterdir()} == {"model.npy", *([] if is_stopped else ["ended.lock"])}
     assert (tmp_path / "model.npy").read_text() == "last week's"
 
 
