@@ -174,7 +174,8 @@ def test_host_says_how_many_tokens_its_start_still_needs(start):
 
 def test_default_port_yields_to_the_next_if_it_is_taken(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with socket.create_server(("127.0.0.1", 0)) as taken, closing(HostCoordinator(JobFolder(1))) as coordinator:
+    coordinator = HostCoordinator(JobFolder(1), JobFolder(1).get_own_site(JobRecord()))
+    with socket.create_server(("127.0.0.1", 0)) as taken, closing(coordinator):
         port = taken.getsockname()[1]
         monkeypatch.setattr("anabranch.launcher.coordinator.DEFAULT_PORT", port)
         record = coordinator.start(JobRecord())
