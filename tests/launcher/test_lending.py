@@ -123,6 +123,7 @@ def test_host_that_was_away_gets_the_best_model_of_that_time_from_a_friend_who_t
     first = start("host", *UNCHECKED, "--start-sites", "2", "--", *command)
     friend = start("join", first.read_token(), "--", *command, place="friend")
     await_file(friend, "step-13")
+    first.await_text("the coordinator stays")
     host = start("host", "--resume", "--", *command)
     host.await_text("prepares to join")
     (tmp_path / "hold-friend").unlink()
