@@ -370,8 +370,10 @@ class TrainerSite:
         self._evaluator.follow_job()
         self._note_early_end()
         self._share_request()
-        if trainer.control.should_save and self._is_behind and not trainer.control.should_training_stop:
-            self._postponed.add("should_save")  # The weights are of a later step than the checkpoint's name.
+        # With local steps, a slow site is behind after each of its steps, and would never save.
+        is_misnamed = self._is_behind and self._evaluator.is_for_all  # The weights are those of a later step.
+        if trainer.control.should_save and is_misnamed and not trainer.control.should_training_stop:
+            self._postponed.add("should_save")
             trainer.control.should_save = False
         if trainer.control.should_evaluate:
             trainer.control.should_evaluate = self._prepare_evaluation()
