@@ -152,7 +152,8 @@ class Referee:
             self._highest, self._resumed = 0, None
         if before.members and job.position.round <= before.position.round and not (wins_at_start or turn):
             raise RuleBroken("A state without more rounds has replaced a job that has members.")
-        if job.settings_hash != self.digest or not job.position.round:
+        # A job starts with one member. A claim for several is that of a member who has missed the first round's end.
+        if job.settings_hash != self.digest or not (job.position.round or len(job.members) > 1):
             self._check_start(job)
         claimant = self._sites.get(job.members[0]) if job.members else None
         if claimant and claimant.checkpoint and claimant.checkpoint[0] == job.position and not claimant.has_trained:
