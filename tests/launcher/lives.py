@@ -198,7 +198,11 @@ class RandomLife(Life):
 
     def _check_end(self):
         steps = self.read_steps()
-        assert all(min(steps[count:]) >= saved for count, saved in self._floors), self._floors
+        # A trainer whose step the job has overtaken has the job's weights, and catches up its own count afterwards.
+        weights = [line.split()[2] for line in (self.folder / "steps").read_text().splitlines()]
+        step_of_weights = dict(sorted(zip(weights, steps, strict=True)))
+        held = [step_of_weights[each] for each in weights]
+        assert all(min(held[count:]) >= saved for count, saved in self._floors), self._floors
         assert steps[-1] == 200
         assert self._read_states().count("finished") == 1
         assert all(self.read_result(machine) == self.read_result("a") for machine in self._machines)
