@@ -28,7 +28,7 @@ OTHER_OWNERS = {  # NumPy, Numba, or another module of Anabranch
     "estimators/dbn.py": {"_from_rbm"},
     "kernels/cache.py": {"_impl", "_cache_path", "_data_name", "_source_stamp", "_version"},
     "kernels/machine.py": {"_cache"},
-    "launcher/boot/anabranch_publishing.py": {"_TENSORBOARD_AVAILABLE"},  # Fabric's; a boot file imports none of ours.
+    "launcher/boot/anabranch_publishing.py": {"_TENSORBOARD_AVAILABLE"},  # Fabric's. Boot files cannot use compat.
     "objectives/fully_sharded.py": {"_parameters"},
     "objectives/split.py": {"_parameters"},
     "seeding.py": {"_rand", "_bit_generator"},

@@ -121,9 +121,9 @@ class Closing:
         last = membership.last
         if last is None or len(last.weights) == 1:
             return {}
-        own = {str(place): x for place, x in enumerate(rank)}
-        answers = membership.board.gather("rank", last.step, own, is_binding=True)
-        ranks = {name: [answer.get(place, math.inf) for place in own] for name, answer in answers.items()}
+        local_rank = {str(place): x for place, x in enumerate(rank)}
+        answers = membership.board.gather("rank", last.step, local_rank, is_binding=True)
+        ranks = {name: [answer.get(place, math.inf) for place in local_rank] for name, answer in answers.items()}
         if len(ranks) < len(last.weights):
             return None if any(each != list(rank) for each in ranks.values()) or not ranks else {}
         first = min(ranks, key=ranks.__getitem__)

@@ -85,9 +85,9 @@ class SiteState:
         result = {}
         for name in compress(entries, has_changed):
             value = entries[name].value.detach()
-            whole = to_whole(value).cpu() if is_dtensor(value) else value
+            full_tensor = to_whole(value).cpu() if is_dtensor(value) else value
             if self._processes.rank == 0:
-                result[name] = whole
+                result[name] = full_tensor
         return result
 
     def describe(self, *, with_trained: bool = False) -> dict[str, Entry]:

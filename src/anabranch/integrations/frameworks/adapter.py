@@ -80,5 +80,5 @@ class Adapter(ABC):
         """Let a site's trainer take the length of the `job`, skip its steps, and share its metrics. Collective."""
 
     def skip(self, final: "Final") -> None:
-        """In place of all the above, let a hosted trainer end at once. Its model already has the `final` weights."""
+        """Let a hosted trainer end without training. Its model already has the `final` weights."""
         raise NotImplementedError

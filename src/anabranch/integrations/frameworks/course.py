@@ -1,4 +1,4 @@
-"""What a trainer has learned from its evaluations, in the form in which it passes that on to another site.
+"""The results of a trainer's evaluations, in the form in which it passes them on to another site.
 
 Only tensors and JSON travel. The other site writes a checkpoint of its own with them, so it takes no foreign file.
 """
@@ -84,8 +84,8 @@ class Course(ABC):
         """Take the result of another site's `export`, but keep each better model of this one. Collective."""
         best, self.metrics, patience, history = json.loads(tensors[_FACTS].numpy().tobytes())
         self.restore_patience(patience)
-        for number, (own, values) in enumerate(zip(self.list_best(), best, strict=False)):
-            if values and (own is None or Best(*values)[:2] < own[:2]):
+        for number, (local_best, values) in enumerate(zip(self.list_best(), best, strict=False)):
+            if values and (local_best is None or Best(*values)[:2] < local_best[:2]):
                 prefix = f"{number}."
                 weights = {name.removeprefix(prefix): x for name, x in tensors.items() if name.startswith(prefix)}
                 self.write_best(number, Best(*values), weights)

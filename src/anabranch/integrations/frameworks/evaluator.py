@@ -86,8 +86,8 @@ class Evaluator[C: Course]:
             return
         self.follow_job()
         course = self.course
-        for number, own in enumerate(self._list_best()):
-            rank = own or Best(math.inf, 0)
+        for number, local_best in enumerate(self._list_best()):
+            rank = local_best or Best(math.inf, 0)
             answer = self._sites.closing.fetch_from_first(rank[:2], lambda x=number: self._pack(x))  # type: ignore[misc]
             if answer is None:
                 notice("Not every site was there to compare its best model, so their best models may differ.")

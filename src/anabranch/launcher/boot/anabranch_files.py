@@ -197,7 +197,7 @@ def protect_files(receipts: str) -> dict[str, Callable[[ModuleType], None]]:
     replacements |= dict.fromkeys(("chmod", "truncate", "utime"), files.change)
     for name, replacement in replacements.items():
         setattr(os, name, _replace(getattr(os, name), replacement, "os"))
-    sys.modules.pop("shutil", None)  # Imported anew, it finds that `rmtree` must name whole paths.
+    sys.modules.pop("shutil", None)  # Imported again, it finds that `rmtree` must name whole paths.
     sys.addaudithook(files.watch)
     return {module: partial(_divert_writer, *writer) for module, writer in _NATIVE_WRITERS.items()}
 

@@ -1,4 +1,4 @@
-"""What the launcher learns of each training of its command: its start, its end and its result."""
+"""The reports to the launcher on each training of its command: its start, its end and its result."""
 
 import atexit
 from functools import partial

@@ -86,7 +86,7 @@ class Polling:
         return dict(sorted(answers.items()))
 
     def forget_polls(self) -> None:
-        """Count the polls of each step anew, because the job has gone back and takes its steps again."""
+        """Restart the count of each step's polls, because the job has gone back and takes its steps again."""
         self._counts = {}
 
     def agree_on_length(self) -> tuple[int, int]:

@@ -62,9 +62,9 @@ class TrainerCourse(Course):
         folder = self._locate(int(best.step))
         trainer.save_model(str(folder), _internal_call=True)
         for prefix, path in _iter_files(folder) if trainer.args.should_save and weights else ():
-            own = read_tensor_file(path)
-            given = {name: weights[prefix + name] for name in own if prefix + name in weights}
-            write_tensors(path, overlay(own, given), {"format": "pt"})
+            saved = read_tensor_file(path)
+            best_weights = {name: weights[prefix + name] for name in saved if prefix + name in weights}
+            write_tensors(path, overlay(saved, best_weights), {"format": "pt"})
         trainer.accelerator.wait_for_everyone()
         trainer.state.best_model_checkpoint = str(folder)
         trainer.state.best_global_step = best.step
