@@ -61,7 +61,7 @@ class ToyAdapter(Adapter):
 
     def check_loader(self):
         self.source = ExampleSource(self.toy.loader)
-        self.recipe = propose_recipe(self.source, self.toy.model, processes=1, accumulate=1)
+        self.recipe = propose_recipe(self.source, processes=1, accumulate=1)
 
     def patch(self, attachment, progress):
         attachment.finish_in(self.toy, "end")

@@ -93,7 +93,7 @@ LOADERS = {
 @pytest.mark.parametrize("kind", LOADERS)
 def test_parts_of_changing_shares_make_up_each_batch_and_an_epoch_is_one_pass(kind):
     source = ExampleSource(LOADERS[kind]())
-    recipe = propose_recipe(source, nn.Identity(), 1, 3 if source.microbatch == 4 else 5)
+    recipe = propose_recipe(source, 1, 3 if source.microbatch == 4 else 5)
 
     def open_loader(share, rank=0, size=1):
         return PartLoader(JobOrder(ExampleSource(LOADERS[kind]()), recipe), share, SiteProcesses(rank, size), 0)
@@ -131,7 +131,7 @@ def test_data_are_compared_in_a_worker_and_despite_their_augmentation():
     def hash_data(rows, workers):
         options = {"num_workers": workers, "multiprocessing_context": "fork"} if workers else {}
         source = ExampleSource(DataLoader(Noisy(rows), 4, shuffle=True, **options))
-        return JobOrder(source, propose_recipe(source, nn.Identity(), 1, 1)).hash_data()
+        return JobOrder(source, propose_recipe(source, 1, 1)).hash_data()
 
     read_here = []
     in_worker = hash_data(ROWS, 1)
@@ -158,7 +158,7 @@ def test_own_sampler_is_reshuffled_if_it_draws_from_a_global_generator(arrange, 
             return 30
 
     source = ExampleSource(DataLoader(ROWS, 4, sampler=Sampler()))
-    order = JobOrder(source, propose_recipe(source, nn.Identity(), 1, 1))
+    order = JobOrder(source, propose_recipe(source, 1, 1))
     order.seek(0, 0)
     assert order.is_reshuffled == is_reshuffled
 
@@ -167,7 +167,7 @@ def test_groups_stay_whole():
     source = ExampleSource(DataLoader([row for row in ROWS for _ in range(4)], 12))
     share = BatchShare(3, 3)
     share.positions, share.place = range(1, 3), (1, 2)
-    order = JobOrder(source, propose_recipe(source, nn.Identity(), 1, 1, group=4))
+    order = JobOrder(source, propose_recipe(source, 1, 1, group=4))
     [part] = PartLoader(order, share, SiteProcesses(), 0).read(0, 1).microbatches
     assert part.inputs.tolist() == [4] * 4 + [5] * 4
 

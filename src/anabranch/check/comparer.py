@@ -2,6 +2,7 @@
 
 the parts differ --> did the step draw random numbers? --> line them up, and compare again
                      does a repeat of the whole differ as well? --> compare with that noise from now on
+                     does other rounding move the gradient as far? --> compare with that rounding from now on
                      does another rule make the parts add up? --> compare with that rule from now on
                      may the noise have gone to the wrong examples? --> give all the same noise, and compare again
 """
@@ -14,7 +15,7 @@ import torch
 from torch import Tensor
 
 from anabranch.check.evidence import Distances, Evidence
-from anabranch.check.requests import Draws, Noise, Outcome, Request, Steps, TakeStep
+from anabranch.check.requests import Draws, Gradient, Noise, Outcome, Request, Steps, TakeStep
 from anabranch.objectives.comparison import GradientSampler, combine_parts
 from anabranch.sites import REGULAR, Arrival, SiteProcesses, count_work
 from anabranch.utils.shares import Parts
@@ -84,6 +85,7 @@ class Comparer:
         self._processes = processes
         self._aligns = aligns
         self._noise = Noise.SEEDED
+        self._rounding = 0.0  # the most that any batch has shown
         self._overflows = Counter[bool]()
         self.evidence = Evidence(sampler)
         self.rule = Parts.UNKNOWN
@@ -163,8 +165,8 @@ class Comparer:
         return request._replace(rule=self.rule, noise=self._noise)
 
     def _nudge(self, request: Request) -> Request:
-        """Return a `request` for moved weights so that each layer rounds differently, and any other as it is."""
-        return request._replace(distance=request.distance + self._sampler.rounding) if request.distance else request
+        """Return `request` so that each layer rounds differently."""
+        return request._replace(nudge=self._sampler.rounding)
 
     # The causes of a difference.
 
@@ -178,13 +180,17 @@ class Comparer:
         if request.noise is Noise.SEEDED and Draws.ANY in compared.draws:
             return self._change_noise(Noise.ROWS)
         # Moved weights may magnify rounding, which only a repeat with other rounding can show.
-        distances = yield from self._repeat(self._nudge(request), division, compared)
+        distances = yield from self._repeat(self._nudge(request) if request.distance else request, division, compared)
         if evidence.is_hiding(distances):
             if is_free:
                 return distances
             if request.distance:  # The model is unstable there.
                 return None
             return self._change_noise(Noise.ROWS if request.noise is Noise.SEEDED else Noise.FREE)
+        if evidence.differs(distances) and not (is_free or request.distance):
+            nudged = yield from self._repeat(self._nudge(request), division, compared)
+            self._rounding = max(self._rounding, evidence.relate(nudged).noise)
+            distances = distances._replace(rounding=self._rounding)
         if not evidence.differs(distances):
             return distances
         if ruled := (yield from self._try_rules(request, division, compared.whole, distances)):
@@ -218,7 +224,7 @@ class Comparer:
             parts = yield from self._take_parts(request._replace(rule=rule), division)
             if not _are_alike(whole, parts):
                 continue
-            ruled = self._measure(whole, _combine(parts, division.counts), request.noise)
+            ruled, _ = self._measure(whole, parts, division, request.noise)
             ruled = ruled._replace(repeat=distances.repeat, noise=distances.noise)
             if not self.evidence.differs(ruled):
                 self.unruled_difference = self.unruled_difference or self.evidence.relate(distances).difference
@@ -282,8 +288,8 @@ class Comparer:
         for kind in Draws:
             if self._processes.any(any(kind in each.draws for each in (whole, *parts))):
                 draws |= kind
-        mean = _combine(parts, division.counts)
-        return _Compared(whole, parts, self._measure(whole, mean, request.noise), draws, mean - whole.sample)
+        distances, residual = self._measure(whole, parts, division, request.noise)
+        return _Compared(whole, parts, distances, draws, residual)
 
     def _count_overflow(self, *, is_usual: bool) -> bool:
         """Count an overflow, and return whether to try again. Too low a scale would let the gradients underflow."""
@@ -296,9 +302,22 @@ class Comparer:
             parts.append((yield from self._take(*division.locate(site), request)))
         return parts
 
-    def _measure(self, whole: Outcome, mean: Tensor, noise: Noise) -> Distances:
+    def _measure(
+        self, whole: Outcome, parts: Sequence[Outcome], division: Division, noise: Noise
+    ) -> tuple[Distances, Tensor]:
+        """Return the distances of a `whole` batch from its `parts`, and the `_Compared.residual`."""
+        mean = _combine(parts, division.counts)
         whole_norm, parts_norm, difference = self._measure_norms(whole.sample, mean, mean - whole.sample)
-        return Distances(whole_norm, parts_norm, difference, is_aligned=noise is not Noise.FREE)
+        distances = Distances(whole_norm, parts_norm, difference, is_aligned=noise is not Noise.FREE)
+        distances = distances._replace(rounding=self._rounding)
+        return distances._replace(loss_change=self._compare_losses(whole, parts, division)), mean - whole.sample
+
+    def _compare_losses(self, whole: Outcome, parts: Sequence[Outcome], division: Division) -> float:
+        """Return the `Distances.loss_change`. The parts of a sum get their weights only after the backward pass."""
+        whole_loss, *losses = self._processes.sum(*(each.loss or 0.0 for each in (whole, *parts)))
+        weights = self._processes.sum(*_weigh([each.gradients[0] for each in parts], division.counts))
+        mean = sum(weight * loss for weight, loss in zip(weights, losses, strict=True)) / (sum(weights) or 1.0)
+        return min(abs(each - whole_loss) for each in (mean, sum(losses))) / max(1.0, abs(whole_loss))
 
     def _measure_norms(self, *samples: Tensor) -> list[float]:
         """Return the norms of these `samples` over all processes, which thus come to the same decisions."""
@@ -318,9 +337,14 @@ def _combine(sites: Sequence[Outcome], counts: Sequence[int]) -> Tensor:
     """Return the gradients that an exact step makes of those of the `sites`, which had these `counts` of examples."""
     means = []
     for gradients in zip(*(site.gradients for site in sites), strict=True):
-        arrivals = [
-            Arrival(0, REGULAR, 1, share=float(x.sample.isfinite().all()), batch=count, items=x.items, terms=x.terms)
-            for x, count in zip(gradients, counts, strict=True)
-        ]
-        means.append(combine_parts([*zip(count_work(arrivals), (x.sample for x in gradients), strict=True)]))
+        means.append(combine_parts([*zip(_weigh(gradients, counts), (x.sample for x in gradients), strict=True)]))
     return torch.cat(means)
+
+
+def _weigh(gradients: Sequence[Gradient], counts: Sequence[int]) -> list[float]:
+    """Return the weights that an exact step gives the `gradients` of sites with these `counts` of examples."""
+    arrivals = [
+        Arrival(0, REGULAR, 1, share=float(x.sample.isfinite().all()), batch=count, items=x.items, terms=x.terms)
+        for x, count in zip(gradients, counts, strict=True)
+    ]
+    return count_work(arrivals)

@@ -11,29 +11,31 @@ import os
 import statistics
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import NoReturn
 
 import torch
 from torch import nn
 
+from anabranch.check.buffers import list_differences
 from anabranch.check.comparer import Comparer, Division
 from anabranch.check.evidence import Evaluation
-from anabranch.check.findings import describe_rule, list_warnings
+from anabranch.check.findings import describe_rule, explain_buffers, list_warnings
 from anabranch.check.patches import has_dropout
 from anabranch.check.requests import Draws, Noise, Outcome, Request, Steps, TakeStep
 from anabranch.feed.digests import sketch
+from anabranch.feed.recipe import describe_unsplit
 from anabranch.hosted.check_report import TOO_FEW_STEPS, CheckedJob, CheckReport, Progress, TimedShare
 from anabranch.hosted.fingerprint import Fingerprint, measure_change
 from anabranch.hosted.measurements import Measurements
 from anabranch.hosted.site import HostedSite, process
+from anabranch.models.batch_statistics import count_least_examples, describe_small_batch
 from anabranch.objectives.comparison import Comparison, GradientSampler
 from anabranch.sites import REGULAR, Arrival, SiteProcesses, divide_batch, plan_division
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.shares import Parts
-from anabranch.utils.torch_compat import is_batch_norm
 
 _SPEEDS = (5, 8)  # Equal parts would hide a wrong weight.
 _IN_A_ROW = 4
@@ -134,6 +136,10 @@ class Course:
         has_augmentation: Whether loading an example again gives another.
         has_shrunk: Whether a lack of memory has made the loop compute its microbatches in pieces.
         fingerprint: The program's, once the loop has described its data. The course adds the first step.
+        divisor: The number by which the loop's release of its trainer divides each loss once too often.
+        averaged: The names of the buffers whose mean the sites take at their end, or None if the loop can name none.
+        has_batch_statistics: Whether a batch norm has used the statistics of its batch in the first step.
+        find_sums: Function that returns the `CheckReport.sums`.
         warnings: Those that a site would have given, by the rule that it followed.
         measure: Function that returns what a job would use, given the rule that fits and whether noise leaves a doubt.
     """
@@ -156,6 +162,11 @@ class Course:
         self.has_augmentation = False
         self.has_shrunk = False
         self.fingerprint: Fingerprint | None = None
+        self.divisor = 1
+        self.averaged: Collection[str] | None = None
+        self.has_batch_statistics = False
+        self.find_sums: Callable[[], Mapping[str, bool]] = dict
+        self._site_buffers = list[str]()
         self.warnings = defaultdict[Parts, list[str]](list)
         self.measure: Callable[[Parts, bool], Measurements] | None = None
         self._doing = ""
@@ -178,7 +189,7 @@ class Course:
                 yield from self._time_round()
             yield from self._compare(step, number)
         if not self.has_verdict:
-            self.give_up("No batch had a finite gradient that could be repeated.")
+            self.give_up("No batch had a finite gradient that could be repeated.", "Make sure that it trains alone.")
         self._is_complete = True
         while times_steps and self._timer.wants_round():
             yield from self._time_round()
@@ -207,18 +218,39 @@ class Course:
         """Take steps on a whole batch and then on a part. If only that fails, the part is the cause."""
         share = self._share
         self._doing = "taking a first step"
-        first = yield from self._take_step([share.batch], 0, Request(0, is_compared=True, is_silenced=False))
+        request = Request(0, is_compared=True, is_silenced=False, samples_state=True)
+        first = yield from self._take_step([share.batch], 0, request)
         if self.fingerprint:
             yield from self._complete_fingerprint(self.fingerprint)
+        self.has_batch_statistics = self._processes.any(first.has_batch_statistics)
+        if self.has_batch_statistics:
+            self._follow_batch_norm()
         self._doing = "taking a step on a part of a batch"
         share.wants_parts = True
         counts = (
             [share.unit, share.batch - share.unit] if self._has_microbatches else divide_equally(share, MACHINES[-1])
         )
         # The first comparisons show the rounding, so no term may have grown from zero by then.
-        last = yield from self._take_step(counts, 0, Request(0, is_undone=True))
+        last = yield from self._take_step(counts, 0, Request(0, is_undone=True, samples_state=True))
+        self._compare_buffers(first, last)
         self._step_batches = last.batches
         self._lag = math.ceil(first.batches / last.batches) - 1  # Its first step has also drawn for later ones.
+
+    def _follow_batch_norm(self) -> None:
+        """Divide the batches only as a job would for batch norm, or end the check if it could not."""
+        share = self._share
+        least = count_least_examples(keeps_result=self.job.keeps_result)
+        share.require_examples(min(least, self.job.microbatch))
+        if share.batch < 2 * share.least:
+            end_check(CheckReport("unchecked", refusal=describe_small_batch(share.batch, least, describe_unsplit())))
+
+    def _compare_buffers(self, whole: Outcome, part: Outcome) -> None:
+        """End the check if the step on a `part` has left other buffers than that on the `whole`, and none may."""
+        self._site_buffers = list_differences(self._module, whole.state, part.state)
+        unshared = [name for name in self._site_buffers if name not in (self.averaged or ())]
+        if self._processes.broadcast(bool(unshared))[0] and self.job.keeps_result:
+            refusal = explain_buffers(unshared, has_averages=self.averaged is not None)
+            end_check(CheckReport("unchecked", job=self.job, refusal=refusal))
 
     def _complete_fingerprint(self, data: Fingerprint) -> Steps[None]:
         """Add a step at the initial weights to the fingerprint of the `data`. Another site's check then ends."""
@@ -229,21 +261,27 @@ class Course:
             outcome = yield from self._take_step([self._share.batch], 0, request)
             if not (outcome.has_scaler and self._processes.any(not outcome.sample.isfinite().all())):
                 break
-        gradient = sketch(outcome.sample) if outcome.sample.isfinite().all() else []
+        gradient = sketch(outcome.sample * self.divisor) if outcome.sample.isfinite().all() else []
         tolerance = self.sampler.find_limit(0.0)
-        generator = [self.sampler.device.type, tolerance, torch.__version__.partition("+")[0], self.has_shrunk]
+        generator = [*_describe_generator(self.sampler.device), tolerance, self.has_shrunk]
+        rounding = yield from self._measure_change(gradient, request._replace(nudge=self.sampler.rounding))
         self.fingerprint = replace(
             data,
             weights=sketch(self.sampler.sample_weights().nan_to_num()),
             gradient=gradient,
-            loss=outcome.loss if gradient and not outcome.has_scaler else None,
+            loss=outcome.loss * self.divisor if gradient and outcome.loss and not outcome.has_scaler else None,
             tolerance=tolerance,
             generator=str(generator) if Draws.ANY in outcome.draws else "",
+            rounding=rounding,
         )
         if self._hosted.check == "fingerprint":
-            repeat = (yield from self._take_step([self._share.batch], 0, request)).sample.nan_to_num(0.0, 0.0, 0.0)
-            noise = measure_change(gradient, sketch(repeat)) if gradient else 0.0
+            noise = yield from self._measure_change(gradient, request)
             end_check(CheckReport("unchecked", fingerprint=replace(self.fingerprint, noise=noise).text))
+
+    def _measure_change(self, gradient: Sequence[float], request: Request) -> Steps[float]:
+        """Return the distance between the sketch of the first `gradient` and that of a step with this `request`."""
+        sample = (yield from self._take_step([self._share.batch], 0, request)).sample.nan_to_num(0.0, 0.0, 0.0)
+        return measure_change(gradient, sketch(sample * self.divisor)) if gradient else 0.0
 
     def _time_round(self) -> Steps[None]:
         self._doing = f"timing the steps, round {self._timer.rounds + 1}"
@@ -277,7 +315,7 @@ class Course:
 
     def _may_be_deterministic(self) -> bool:
         """Return whether the first comparison has just ended without showing any layer that a job would change."""
-        return self._count_compared() == 1 and not (has_dropout() or self._has_batch_norm)
+        return self._count_compared() == 1 and not (has_dropout() or self.has_batch_statistics)
 
     def _divide(self, number: int, *, is_short: bool = False) -> Division:
         """Return two unequal sites' parts. They take whole microbatches first, and then cut one if a job would.
@@ -305,10 +343,6 @@ class Course:
         """Whether any batch has been compared."""
         return bool(self.comparer.evidence.batches)
 
-    @property
-    def _has_batch_norm(self) -> bool:
-        return any(map(is_batch_norm, self._module.modules()))
-
     def _make_report(self) -> CheckReport:
         fingerprint = self.fingerprint.text if self.fingerprint and self.fingerprint.tolerance else None
         if not self.has_verdict:
@@ -330,7 +364,7 @@ class Course:
             comparison.noise,
             limit,
             has_dropout(),
-            self._has_batch_norm,
+            self.has_batch_statistics,
             replace(self.job, is_half=self.sampler.is_half_precision),
             self._timer.list_shares(),
             is_reshuffled=self.is_reshuffled,
@@ -343,6 +377,9 @@ class Course:
             is_complete=self._is_complete,
             fingerprint=fingerprint,
             length=comparison.length if evaluation.by_lengths else None,
+            rounding=comparison.rounding,
+            site_buffers=self._site_buffers,
+            sums=self.find_sums(),
         )
 
     def _tell(self, progress: Progress) -> None:
@@ -379,6 +416,15 @@ class Course:
         end_check(report)
 
 
+def _describe_generator(device: torch.device) -> list[object]:
+    """Return what the random numbers on `device` depend on beside their seed. A GPU draws by its own grid."""
+    facts: list[object] = [device.type, torch.__version__.partition("+")[0]]
+    if device.type == "cuda":
+        card = torch.cuda.get_device_properties(device)
+        facts += [card.multi_processor_count, card.max_threads_per_multi_processor, torch.version.hip]
+    return facts
+
+
 def _isolate_length(evaluation: Evaluation) -> Comparison:
     """Return the comparison of `evaluation`, with the part that its length has in the cause."""
     comparison = evaluation.comparison
@@ -406,4 +452,4 @@ def end_for_counted_batches() -> NoReturn:
 def end_for_added_batches() -> NoReturn:
     """End the check of a program that has chosen not to split its batches."""
     cause = "The program lets each site add a batch of its own, so no batch is divided."
-    end_check(CheckReport("unchecked", cause, "The job then trains on larger batches."))
+    end_check(CheckReport("unchecked", cause, "The job then trains on larger batches.", adds_batches=True))

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from anabranch.hosted.check_report import Verdict
 from anabranch.objectives.comparison import Comparison, GradientSampler
+from anabranch.utils.rounding import MAX_ROUNDING, find_difference_limit, find_loss_limit
 
 _HIDING_NOISE = 0.02
 _LEAST_LENGTHS = 3
@@ -27,6 +28,8 @@ class Distances(NamedTuple):
         is_aligned: Whether the random numbers of the parts were those of the whole, so that one batch can decide.
         place: The words that say which batch that was, and at which weights.
         limit: The largest relative difference that may pass, if that is known to be less than the usual one.
+        rounding: The relative change of the model's gradient by other rounding errors, or 0 unless it was needed.
+        loss_change: The relative difference between the loss of the whole and that of the parts, or 0 if not known.
     """
 
     whole: float
@@ -37,6 +40,8 @@ class Distances(NamedTuple):
     is_aligned: bool = True
     place: str = ""
     limit: float = math.inf
+    rounding: float = 0.0
+    loss_change: float = 0.0
 
 
 class Evaluation(NamedTuple):
@@ -68,14 +73,21 @@ class Evidence:
         figures = [(each.whole, each.parts, each.difference, each.noise) for each in batches]
         whole, parts, difference, noise = (math.hypot(*column) for column in zip(*figures, strict=True))
         norm = max(whole, usual_norm) or parts or 1.0
-        return Comparison(None, difference / norm, 1 + (parts - whole) / norm, noise / norm)
+        rounding = max(each.rounding for each in batches)
+        return Comparison(None, difference / norm, 1 + (parts - whole) / norm, noise / norm, rounding)
 
     def differs(self, *batches: Distances) -> bool:
         """Return whether these `batches` differ from their parts by more than rounding and their noise can explain."""
-        return self.relate(*batches).difference > self._find_limit(*batches)
+        comparison = self.relate(*batches)
+        if comparison.difference > min(each.limit for each in batches) or not self._sampler.admits(comparison):
+            return True
+        loss_limit = find_loss_limit(self._sampler.find_limit(comparison.noise), comparison.rounding)
+        return comparison.rounding > MAX_ROUNDING and max(each.loss_change for each in batches) > loss_limit
 
     def _find_limit(self, *batches: Distances) -> float:
-        return min(self._sampler.find_limit(self.relate(*batches).noise), *(each.limit for each in batches))
+        comparison = self.relate(*batches)
+        limit = find_difference_limit(self._sampler.find_limit(comparison.noise), comparison.rounding)
+        return min(limit, *(each.limit for each in batches))
 
     @property
     def has_failed(self) -> bool:

@@ -9,7 +9,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from itertools import islice
@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from anabranch.check.buffers import sample_state
 from anabranch.check.course import Course, end_for_counted_batches
 from anabranch.check.findings import explain_loop, explain_microbatches, explain_trainer
 from anabranch.check.noise import NoiseAligner
@@ -26,6 +27,7 @@ from anabranch.check.patches import replace_saving, stop_schedulers, watch_losse
 from anabranch.check.requests import Gradient, Outcome, Request, Steps
 from anabranch.check.shift import WeightShift
 from anabranch.check.sketches import describe_data
+from anabranch.check.sums import SumFinder
 from anabranch.feed.cutting import Microbatch, StepPart, WholeBatch
 from anabranch.feed.loop_reading import UNREAD
 from anabranch.feed.part_check import RULES
@@ -35,6 +37,7 @@ from anabranch.feed.source import ExampleSource
 from anabranch.feed.split_feed import SplitFeed
 from anabranch.hosted.check_report import TOO_FEW_STEPS, CheckedJob
 from anabranch.hosted.measurements import Measurements
+from anabranch.models.batch_statistics import uses_batch_statistics
 from anabranch.models.state import preserving
 from anabranch.models.trial import without_compiling
 from anabranch.objectives.comparison import Comparison
@@ -82,6 +85,11 @@ class CheckedFeed(SplitFeed):
         self._thread = threading.current_thread()
         self.course = Course(module, self.share, processes, job, self._explain)
         self.course.measure = self._measure
+        self._sums = SumFinder()
+        self.course.find_sums = self._sums.classify
+        self._state = list[dict[str, Tensor]]()  # of the present request
+        self._uses_batch_statistics = False
+        self._standing_still = ExitStack()  # of the weights in a step that samples the state
         self.has_scaler = False
         self.measure_overlap: Callable[[], float] = float
         self._trained = [p for p in module.parameters() if p.requires_grad]
@@ -122,6 +130,8 @@ class CheckedFeed(SplitFeed):
             self.course.length = min(loader.full_batches or reach, reach)
             self.course.has_augmentation = order.hash_data() != order.hash_data(seed=1)
             self.course.fingerprint = describe_data(order)
+            self.course.job = replace(self.course.job, microbatch=order.recipe.microbatch)
+            self.course.divisor = self.first.divisor if self.first else 1
             self._requests = self.course.run()
             self._request = next(self._requests)
             self._is_waiting = True
@@ -156,6 +166,16 @@ class CheckedFeed(SplitFeed):
             if self._steps:
                 self._follow_course()
             self.course.end()
+
+    @contextmanager
+    def handing_out(self, batch: object, *, is_in_loop: bool) -> Iterator[None]:
+        request = self._request
+        is_watched = request.is_compared and request.is_silenced and not request.nudge
+        with (
+            super().handing_out(batch, is_in_loop=is_in_loop),
+            self._sums.watching() if is_watched and is_in_loop else nullcontext(),
+        ):
+            yield
 
     def iter_checked_pass(self, batches: Iterator[Any], length: int) -> Iterator[Any]:
         if not any(p.grad is not None for p in self._trained) and not self._steps:
@@ -199,6 +219,7 @@ class CheckedFeed(SplitFeed):
         seconds = (self._ended or self._read_clock()) - self._began
         batches = max([1, *self._drawn.values()])
         self._stop_altering()
+        self._sample_state()
         self._undo_step()
         draws = self._aligner.take_draws()
         is_irregular = self._is_at_edge and self._usual_batches not in (0, batches)
@@ -206,9 +227,13 @@ class CheckedFeed(SplitFeed):
         if not self._retakes:
             self._usual_batches = batches
             self._review_losses()
-            self._advance(
-                Outcome(self._gradients, seconds, batches, self._overlap_seconds, draws, self.has_scaler, self._loss)
+            self._sums.end_step(self._request, self.share.positions)
+            outcome = Outcome(
+                self._gradients, seconds, batches, self._overlap_seconds, draws, self.has_scaler, self._loss
             )
+            self._advance(outcome._replace(state=self._state, has_batch_statistics=self._uses_batch_statistics))
+        self._sums.discard_step()
+        self._state = []
         self._is_at_edge = False
         self._drawn.clear()
         self._gradients = []
@@ -220,6 +245,16 @@ class CheckedFeed(SplitFeed):
         self._alter()
         self._began = self._read_clock()
         self._ended = 0.0
+
+    def _sample_state(self) -> None:
+        if self._request.samples_state:
+            self._state.append(sample_state(self._module))
+
+    def _stand_still(self) -> None:
+        """Keep this step from moving the weights. A buffer that follows those would seem to follow the examples."""
+        for group in (group for each in self._optimizers for group in each.param_groups if group.get("lr") is not None):
+            self._standing_still.callback(group.update, lr=group["lr"])
+            group["lr"] = group["lr"] * 0
 
     def _advance(self, outcome: Outcome) -> None:
         assert self._requests is not None
@@ -262,7 +297,7 @@ class CheckedFeed(SplitFeed):
             return
         self._undo_step()
         self._preserving.enter_context(preserving(self._module, on_host=True))
-        self._shift.apply(self._request.distance)
+        self._shift.apply(self._request.distance, self._request.nudge)
         if self._altering:  # Restoring the module has turned its dropout on.
             self._silencing.close()
             self._silence()
@@ -334,7 +369,7 @@ class CheckedFeed(SplitFeed):
 
     def _note_loss(self, loss: Tensor) -> None:
         if self._request.is_compared:
-            self._loss = (self._loss or 0.0) + float(to_local(loss.detach()).real.sum())
+            self._loss = (self._loss or 0.0) + self.weights.factor * float(to_local(loss.detach()).real.sum())
 
     def count_items(self, items: float, *, is_total: bool = False) -> None:
         """Do what `JobSteps.count_items` does."""
@@ -350,6 +385,10 @@ class CheckedFeed(SplitFeed):
         super().begin_step(overflow=overflow)
         if self._steps and self._gradients and not self._is_at_edge and len(self._optimizers) > 1:
             self.course.job = replace(self.course.job, alternates=True)
+        if self._request.samples_state and not self._steps:
+            self._sample_state()  # With several optimizers, each update restores the module.
+            self._uses_batch_statistics = uses_batch_statistics(self._module)
+            self._stand_still()
         self._steps += 1
         self._steps_left -= 1
         if self._steps > _MAX_STEPS_PER_BATCH:
@@ -362,6 +401,7 @@ class CheckedFeed(SplitFeed):
 
     def end_step(self) -> None:
         super().end_step()
+        self._standing_still.close()
         self._count = (0.0, 0.0)
 
     def _warn(self, text: str) -> None:
@@ -369,10 +409,10 @@ class CheckedFeed(SplitFeed):
 
     def _measure(self, rule: Parts, has_doubt: bool) -> Measurements:
         known = replace(self.measured.known, is_checked=True, parts=self.share.parts, optimizers=self._scalings)
-        known = replace(known, clips_last=bool(self._clips_last))
+        known = replace(known, clips_last=bool(self._clips_last), has_batch_statistics=self.course.has_batch_statistics)
         if self._microbatches and has_doubt:
             return replace(known, parts=Parts.DIFFERENT)
-        if not self._losses or (has_doubt and rule is Parts.UNKNOWN):
+        if not self._losses:
             return known
         if rule is Parts.UNKNOWN:  # Another site's part might be read otherwise.
             rule = next(iter(self._losses.counted_as)) if len(self._losses.counted_as) == 1 else Parts.EVEN

@@ -1,12 +1,14 @@
 """The likely cause of a difference between a batch and its parts, and its remedy."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from anabranch.feed.loop_reading import is_doubt
 from anabranch.hosted.check_report import Verdict
 from anabranch.objectives.comparison import Comparison
+from anabranch.utils.formatting import format_name_list
 from anabranch.utils.shares import Parts
 
+_MAX_NAMES = 4
 _ADD = (
     "let each site add a whole batch of its own, with host --no-split-batches. Each step then sees more examples, so "
     "the job ends sooner only if you shorten it."
@@ -38,6 +40,27 @@ def describe_rule(rule: Parts) -> str:
 def list_warnings(warnings: Sequence[str], verdict: Verdict) -> list[str]:
     """Return each of a site's `warnings` once, without the doubts about its loss that the `verdict` has settled."""
     return [each for each in dict.fromkeys(warnings) if not (verdict == "same" and is_doubt(each))]
+
+
+def explain_buffers(names: Sequence[str], *, has_averages: bool) -> str:
+    """Return the refusal of a job in which the buffers with these `names` differ. It may be one that `has_averages`."""
+    remedy = "--strategy auto, whose result is only close."
+    if has_averages:
+        remedy = f"their module to spread in averages=[...], so that the sites end with their mean. Or pass {remedy}"
+    buffers = format_name_list(names, _MAX_NAMES)
+    return (
+        f"A step changes buffers by its examples, and each site would see only its own part: {buffers}. Pass {remedy}"
+    )
+
+
+def explain_sums(line: str, sums: Mapping[str, bool]) -> str:
+    """Return the refusal of a loop whose source `line` prints one of its `CheckReport.sums`."""
+    names = dict.fromkeys(name.partition(" ")[2] for name, is_counter in sums.items() if not is_counter)
+    return (
+        f"A site gets only its share of each batch, so {line} would print a wrong number. The loop adds up "
+        f"{format_name_list([*names], _MAX_NAMES)} over its loader. Right after the pass, write x = replica.sum(x) for "
+        "each such sum. Or also count the examples n, and print replica.mean(x / n, n)."
+    )
 
 
 def explain_loop(comparison: Comparison, warnings: Sequence[str], declared: str | None) -> tuple[str, str]:

@@ -1,6 +1,6 @@
 """A step that a check asks of a loop, and its outcome."""
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from enum import Enum, Flag, auto
 from typing import NamedTuple
 
@@ -33,13 +33,15 @@ class Request(NamedTuple):
 
     Attributes:
         is_compared: Whether it samples its gradients, and leaves the weights as they were. Only then do `noise` and
-            the three attributes after it count.
+            the four attributes after it count.
         rule: The way in which a user's own loop weights its part. If that is unknown, it goes by what its loss shows.
         noise: The way in which it gets its random numbers.
         is_silenced: Whether dropout and batch statistics are off.
         sets_direction: Whether its gradient gives the direction in which later steps move the weights.
         distance: How far each weight moves in that direction before the step, over the weights' root mean square.
+        nudge: How far each then moves in a random direction, so that every layer rounds differently.
         is_undone: Whether it leaves the weights as they were, even if it is not compared.
+        samples_state: Whether its outcome has the `state` that it has left in the module, without any update.
     """
 
     start: int
@@ -49,7 +51,9 @@ class Request(NamedTuple):
     is_silenced: bool = True
     sets_direction: bool = False
     distance: float = 0.0
+    nudge: float = 0.0
     is_undone: bool = False
+    samples_state: bool = False
 
 
 class Gradient(NamedTuple):
@@ -70,7 +74,9 @@ class Outcome(NamedTuple):
         overlap_seconds: The time of sending that its last backward pass would hide.
         draws: What has happened to its random numbers.
         has_scaler: Whether a `GradScaler` lowers its scale after a gradient that is not finite.
-        loss: The sum of the losses of its backward passes, if it is compared and those were seen.
+        loss: The weighted sum of the losses of its backward passes, if it is compared and those were seen.
+        state: The samples of the module's buffers and frozen parameters at some moments, if it has asked for those.
+        has_batch_statistics: Whether a batch norm has then used the statistics of its batch.
     """
 
     gradients: Sequence[Gradient]
@@ -80,6 +86,8 @@ class Outcome(NamedTuple):
     draws: Draws = Draws.NONE
     has_scaler: bool = False
     loss: float | None = None
+    state: Sequence[Mapping[str, Tensor]] = ()
+    has_batch_statistics: bool = False
 
     @property
     def sample(self) -> Tensor:

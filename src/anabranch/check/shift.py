@@ -6,9 +6,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from anabranch.objectives.comparison import USUAL_WEIGHT, nudge_weights
 from anabranch.utils.torch_compat import compute_norms, to_local
-
-_USUAL_SIZE = 0.02  # of weights that are all zero
 
 
 class WeightShift:
@@ -17,7 +16,7 @@ class WeightShift:
     def __init__(self, weights: Sequence[Tensor]) -> None:
         self._weights = weights
         self._signs = dict[int, Tensor]()  # in host memory, by the index of their weight
-        self._size = _USUAL_SIZE
+        self._size = USUAL_WEIGHT
 
     @torch.no_grad()
     def aim(self, gradients: Sequence[Tensor | None]) -> None:
@@ -28,11 +27,13 @@ class WeightShift:
                 self._signs[index] = (values > 0).to(torch.int8) - (values < 0).to(torch.int8)
         weights = [to_local(each) for each in self._weights]
         norm = float(compute_norms(weights).float().norm())
-        self._size = norm / math.sqrt(max(1, sum(each.numel() for each in weights))) or _USUAL_SIZE
+        self._size = norm / math.sqrt(max(1, sum(each.numel() for each in weights))) or USUAL_WEIGHT
 
     @torch.no_grad()
-    def apply(self, distance: float) -> None:
-        """Move the weights by `distance` times their root mean square. The caller must restore them."""
+    def apply(self, distance: float, nudge: float) -> None:
+        """Move the weights by `distance` times their root mean square, and `nudge` them. The caller restores them."""
         for index, signs in self._signs.items() if distance else ():
             weight = to_local(self._weights[index])
             weight.sub_(signs.to(weight.device), alpha=distance * self._size)
+        if nudge:
+            nudge_weights(self._weights, nudge)

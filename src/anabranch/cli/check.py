@@ -9,7 +9,14 @@ from anabranch.cli.launcher_arguments import parse_launcher
 from anabranch.hosted.check_report import CheckedJob, CheckReport
 from anabranch.launcher.check import CheckFailed, run_check
 from anabranch.launcher.command import check_command, check_strategy
-from anabranch.launcher.verdict import StepKind, describe_result, find_result, find_step_kind, without_measurements
+from anabranch.launcher.verdict import (
+    StepKind,
+    describe_result,
+    find_result,
+    find_step_kind,
+    may_begin,
+    without_measurements,
+)
 from anabranch.planning.checked_job import predict_job
 from anabranch.planning.homes import parse_rate
 from anabranch.simulation.cluster import Link
@@ -29,6 +36,7 @@ _HINTS = dict.fromkeys(("--ping", "--rtt"), "Pass half of the ping to --latency,
 _HINTS |= dict.fromkeys(
     ("--machines", "--sites", "--try-sites"), "Remove it. The answer has rows for two and for four machines."
 )
+_INTERNAL = ("measurements", "fingerprint", "sums")
 _LOCAL = Link(0.0005, 1e9 / 8)
 _HOME = Link(0.05, 20e6 / 8)
 _WORTHWHILE = 1.1
@@ -79,11 +87,11 @@ def main(arguments: Sequence[str]) -> int:
         steps = rows[0]["steps"]
     result = find_result(report, steps)
     if options.json:
-        figures = {name: value for name, value in asdict(report).items() if name not in ("measurements", "fingerprint")}
+        figures = {name: value for name, value in asdict(report).items() if name not in _INTERNAL}
         print(json.dumps({"result": result} | figures | {"predictions": rows}, indent=2))
     else:
         print_lines(_format_answer(report, rows, steps))
-    return int(result in ("different", "refused"))
+    return int(not may_begin(report))
 
 
 def _choose_links(options: CheckOptions) -> dict[str, Link]:
@@ -96,7 +104,7 @@ def _choose_links(options: CheckOptions) -> dict[str, Link]:
 
 
 def _keeps_exact(job: CheckedJob) -> bool:
-    return job.strategy in ("", "allreduce") and not (job.refusal or job.alternates)
+    return job.keeps_result and not (job.refusal or job.alternates)
 
 
 def _predict(report: CheckReport, links: dict[str, Link]) -> list[dict[str, Any]]:
@@ -134,6 +142,8 @@ def _format_answer(report: CheckReport, rows: Sequence[dict[str, Any]], steps: S
         return [line for text in paragraphs for line in wrap_lines(text, min(get_terminal_width(), 100), rest="")]
 
     verdict, *details = describe_result(report, steps)
+    if report.refusal:
+        return wrap(verdict, *details)
     if not rows:
         untimed = [] if report.verdict == "unchecked" else ["The program ended or saved before its steps were timed."]
         return wrap(verdict, *details, *untimed)

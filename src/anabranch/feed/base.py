@@ -90,9 +90,11 @@ class Feed(ABC):
 
     Attributes:
         is_endless: Whether the job has no last step, because the loop is only checked.
+        max_batches: The batches after which such a loop leaves a pass or `Spread.batches`, if there is a limit.
     """
 
     is_endless = False
+    max_batches: int | None = None
 
     def __init__(self, sites: "ElasticGroup | None") -> None:
         self._sites = sites
@@ -152,8 +154,11 @@ class Feed(ABC):
         """Return the items and terms that `begin_step` would now count, or None if it would keep those so far."""
         return None
 
-    def note_comparison(self, *, is_compared: bool, is_changed: bool) -> None:  # noqa: B027
-        """Note whether the step's gradient `is_compared` with that of its last backward pass, and `is_changed`."""
+    def note_comparison(self, *, is_compared: bool) -> None:  # noqa: B027
+        """Note whether the step's gradient `is_compared` with that of its last backward pass."""
+
+    def note_change(self) -> None:  # noqa: B027
+        """Note that such a comparison has found a difference."""
 
     def count_tokens(self, tokens: float, *, has_ranks: bool) -> None:
         """Let the site's next step count by the `tokens` of all its processes. A loop that `has_ranks` cannot."""
@@ -164,6 +169,10 @@ class Feed(ABC):
             self._counter.count_items(self._add_up(tokens), is_total=True)
         elif self._sites or has_ranks:
             notice("tokens is ignored, since it applies only to split batches, and to allreduce through a relay.")
+
+    def scale_sum(self, value: float) -> float:
+        """Return the part of a loop's sum over its last pass that no other site has too."""
+        return value
 
     def _add_up(self, tokens: float) -> float:
         return self._sites.membership.processes.sum(tokens)[0] if self._sites else tokens

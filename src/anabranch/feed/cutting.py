@@ -223,7 +223,7 @@ def _take_runs(
         span = range(len(units) - span.stop, len(units) - span.start)
     places = groupby((place for index in span for place in units[index]), key=lambda place: place[0])
     runs = [_Run(number, wholes[number], [position for _, position in group]) for number, group in places]
-    return runs, share.place[0] * share.least >= len(units)
+    return runs, share.repeats(len(units))
 
 
 def _cut_runs(runs: list[_Run], recipe: Recipe, capacity: Capacity, *, may_cut: bool) -> list[_Run]:

@@ -25,12 +25,11 @@ from anabranch.utils.torch_compat import compute_norms, to_local
 _ROUNDING = 1e-4
 CLIPPING = (
     "The loop has changed its gradients after the backward pass, as clipping does. Each site has then only those of "
-    "its own part, so the steps differ from one site's. Call replica.average_gradients() before that."
+    "its own part. Call replica.average_gradients() before that."
 )
 _SEVERAL = (
-    "A step has several losses whose denominators differ between examples, and each site knows only its own. The "
-    "result is thus close to one site's, but not the same. For that, take one backward pass in one process for each "
-    "step, or use the callback for a trainer."
+    "A step has several losses whose denominators differ between examples, and each site knows only its own. To "
+    "make the parts add up, take one backward pass in one process for each step, or use the callback for a trainer."
 )
 
 
@@ -41,7 +40,7 @@ class LoopLosses:
         module: The model.
         weights: The owner of its gradients' weights.
         reader: The reader of each loss.
-        warn: Function that shows a text once.
+        doubt: Function that gets each reason for which the parts of the present step may not add up.
 
     Attributes:
         reader: That reader.
@@ -53,11 +52,11 @@ class LoopLosses:
     """
 
     def __init__(
-        self, module: nn.Module, weights: PartWeights, reader: LoopReader, warn: Callable[[str], None]
+        self, module: nn.Module, weights: PartWeights, reader: LoopReader, doubt: Callable[[str], None]
     ) -> None:
         self._parameters = [p for p in module.parameters() if p.requires_grad]
         self._weights = weights
-        self._warn = warn
+        self._doubt = doubt
         self._part: StepPart | None = None
         self._part_weight: float | None = None  # that of the part's first loss, unless that was empty
         self._passes = 0  # of the present part
@@ -148,12 +147,12 @@ class LoopLosses:
             return
         divides = all(math.isclose(factor * examples, 1, rel_tol=HOOK_TOLERANCE) for factor in factors)
         self.reader.has_dividing_hook = divides
-        doubt = describe_doubt("The loop's loss is a sum, but a hook changes its gradients", is_sum=not divides)
+        remark = describe_doubt("The loop's loss is a sum, but a hook changes its gradients", is_sum=not divides)
         for number, reading in enumerate(self._readings):
             if reading.is_sum:
                 reduction = Reduction(scale=reading.reduction.scale) if divides else reading.reduction
-                remark = doubt if reading.rule is Parts.UNKNOWN else ""
-                self._readings[number] = reading._replace(reduction=reduction, remark=remark)
+                is_guess = reading.rule is Parts.UNKNOWN
+                self._readings[number] = reading._replace(reduction=reduction, remark=remark if is_guess else "")
 
     # The step.
 
@@ -220,12 +219,12 @@ class LoopLosses:
             return True
         if is_division and self.is_sum and all(each.follows_graph for each in readings):
             if not is_checked:
-                self._warn(describe_doubt("The loop's loss is a sum, but it divides the gradients", is_sum=False))
+                self._doubt(describe_doubt("The loop's loss is a sum, but it divides the gradients", is_sum=False))
             return True
         if is_checked and change != 1 and math.isclose(change, self._last_change or change, rel_tol=_ROUNDING):
             return True  # The check has seen a factor that stays the same.
         if is_exact and (change != 1 or self._scales_gradients):
-            self._warn(CLIPPING)
+            self._doubt(CLIPPING)
         return False
 
     def _report_doubts(self) -> None:
@@ -233,17 +232,20 @@ class LoopLosses:
         has_terms = self.count() and any(each.terms is not None for each in self._counts)
         is_uneven = self._weights.is_uneven if has_terms else self._is_uneven and not self.count()
         if is_uneven and (len(self._readings) > 1 or self.has_several):
-            self._warn(_SEVERAL)
+            self._doubt(_SEVERAL)
         if not self.is_sum and any(each.is_sum and each.rule is Parts.UNKNOWN for each in readings):
-            self._warn(describe_doubt("Only some of the losses of a step are sums", is_sum=False))
+            self._doubt(describe_doubt("Only some of the losses of a step are sums", is_sum=False))
         for remark in filter(None, (each.remark for each in readings)):
-            self._warn(remark)
+            self._doubt(remark)
 
-    def note_comparison(self, *, is_compared: bool, is_changed: bool) -> None:
+    def note_comparison(self, *, is_compared: bool) -> None:
         """Take the result of `Feed.note_comparison`. While the exchange compares the gradients, this takes no norms."""
         self._is_compared = is_compared
-        if is_changed and self._has_cut_step:
-            self._warn(CLIPPING)
+
+    def note_change(self) -> None:
+        """Take the result of `Feed.note_change`."""
+        if self._has_cut_step:
+            self._doubt(CLIPPING)
 
     def _measure_change(self) -> float | None:
         """Return the factor on the gradients' norm since the last backward pass, apart from a `GradScaler`'s."""

@@ -1,13 +1,13 @@
 """The meaning of one loss of a user's own loop: whether it counts as a sum or as a mean, and over how many terms.
 
 The loop's declaration decides first, then what its check has measured, and last the loss's graph. Wherever the graph
-leaves a doubt, the reading has a remark for the user.
+leaves a doubt, the reading has a remark for the user. An exact step then does not count.
 """
 
 import math
 from typing import NamedTuple
 
-from anabranch.feed.reduction import Kind, Reduction, SumTerms, read_reduction, read_terms
+from anabranch.feed.reduction import Kind, Reduction, SumTerms, has_only_means, read_reduction, read_terms
 from anabranch.feed.weighing import is_plain_sum
 from anabranch.utils.shares import Parts
 
@@ -61,6 +61,7 @@ class LoopReader:
         seen: The kinds that the loop has shown here.
         is_blind: Whether to act as if no graph showed anything.
         has_dividing_hook: Whether a hook has been seen to divide the gradients of a sum by its examples.
+        needs_proof: Whether a loss that shows neither a mean nor a sum is doubtful too.
         accumulation: The number by which Accelerate divides each loss, or 0.
     """
 
@@ -72,6 +73,7 @@ class LoopReader:
         self.seen = set[str]()
         self.is_blind = False
         self.has_dividing_hook = False
+        self.needs_proof = False
         self.accumulation = 0
 
     def read(self, loss: object, examples: int) -> Reading:
@@ -95,7 +97,11 @@ class LoopReader:
         if is_plain_sum(shown):
             is_sum, remark = self._classify_sum(read_terms(loss), examples)
             return Reading(shown if is_sum else mean, rule, remark if rule is Parts.UNKNOWN else "", True)
-        return Reading(mean, rule, self._inspect_total(shown, examples, rule))
+        remark = self._inspect_total(shown, examples, rule)
+        if self.needs_proof and rule is Parts.UNKNOWN and not (remark or has_only_means(loss, examples)):
+            is_divided = shown.kind in (Kind.SUM, Kind.TOTAL) and bool(shown.divisors)
+            remark = _DIVIDED if is_divided else describe_doubt("The loop's loss shows no mean", is_sum=False)
+        return Reading(mean, rule, remark)
 
     def _find_rule(self, shown: Reduction) -> Parts:
         is_scaled = shown.kind is not Kind.UNKNOWN and bool(shown.divisors or shown.factors)
@@ -138,8 +144,8 @@ class LoopReader:
 
 
 def describe_doubt(finding: str, *, is_sum: bool) -> str:
-    """Return the remark on a loss that counts as a sum or as a mean, although that `finding` leaves a doubt."""
-    return f"{finding}. It counts as a {'sum' if is_sum else 'mean'}, but that is not certain. {_DECLARE}"
+    """Return the remark on a loss that seems to be a sum or a mean, although that `finding` leaves a doubt."""
+    return f"{finding}. It may be a {'sum' if is_sum else 'mean'}, but that is not certain. {_DECLARE}"
 
 
 def is_doubt(remark: str) -> bool:

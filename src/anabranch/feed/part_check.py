@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol
 
 from torch import nn
 
+from anabranch.errors import UsageError
 from anabranch.feed.cutting import StepPart, cut_batch, list_microbatches
 from anabranch.feed.loop_losses import measure_gradients
 from anabranch.feed.part_loader import PartLoader
@@ -26,6 +27,8 @@ from anabranch.utils.status import announce
 
 _MAX_INSPECTED = 16
 _CONDITION = "They add up only if the loss is a mean or a sum over the examples."
+_DECLARE = "If it is, declare that as the callback's loss_reduction."
+_MAX_LEAST = 2  # Batch norm's statistics are fixed in a trial, but a layer that keeps none needs two examples.
 RULES = {
     None: (Parts.EVEN, Parts.SUM, Parts.DIVIDED, Parts.MEAN),
     "mean": (Parts.EVEN, Parts.DIVIDED, Parts.MEAN),
@@ -89,6 +92,7 @@ class PartCheck:
         self._compare = partial(check_parts, module, trainee, processes=processes, declared=declared)
         self._share = share
         self._weights = weights
+        self._declared = declared
         self._is_first_process = processes.rank == 0
         self._has_warned = False
         self._obstacle = ""  # why this site runs no comparison
@@ -116,16 +120,24 @@ class PartCheck:
             self._adopt(share.job_parts)
         elif self.is_due(part) and _can_compare(loader):
             self._take_finding(self._compare(loader), part)
-        if share.parts is Parts.UNKNOWN and part.is_cut:
-            share.parts = Parts.WANTED
-        if not part.is_cut or self._has_warned or not self._is_first_process:
-            return
-        if share.parts is Parts.DIFFERENT:
+        if part.is_cut and share.parts <= Parts.WANTED:
+            self._adopt(RULES[self._declared][0] if self._declared else Parts.WANTED)
+        if part.is_cut and not share.parts.add_up:
+            self._report_cut(loader)
+
+    def _report_cut(self, loader: PartLoader) -> None:
+        """Say why the site's cut part may not add up. Refuse it if no other division of an exact step can help."""
+        share = self._share
+        is_different = share.parts >= Parts.DIFFERENT
+        unknown = self._obstacle or "This site computes too few examples at once to compare a batch with its parts."
+        cause = self._text if is_different else f"{unknown} {_CONDITION} {_DECLARE}"
+        is_cut_here = loader.capacity.microbatch < loader.order.recipe.microbatch
+        if share.is_exact and is_cut_here and (is_different or share.fraction == 1):
+            raise UsageError(f"{cause} {_advise(loader)}")
+        if self._is_first_process and (is_different or self._obstacle) and not self._has_warned:
             self._has_warned = True
-            notice(f"{self._text} The result thus differs from one site's. {_advise(part, loader)}")
-        elif share.parts is Parts.WANTED and self._obstacle:
-            self._has_warned = True
-            notice(f"{self._obstacle} {_CONDITION} {_advise(part, loader)}")
+            effect = " The result thus differs from one site's." if is_different and not share.is_exact else ""
+            notice(f"{cause}{effect} {_advise(loader)}")
 
     def review(self) -> None:
         """Learn from the losses of the step that has just been computed."""
@@ -154,9 +166,9 @@ class PartCheck:
             self._weights.has_unread = False
 
 
-def _advise(part: StepPart, loader: PartLoader) -> str:
+def _advise(loader: PartLoader) -> str:
     microbatch = loader.order.recipe.microbatch
-    if part.origins > 1 and loader.capacity.microbatch < microbatch:
+    if loader.capacity.microbatch < microbatch:
         return f"Give this site the first one's batch size of {microbatch:,}, so that it takes whole microbatches."
     return (
         "Accumulate at least one microbatch for each site, so that they take whole ones, or let each add a batch of "
@@ -166,7 +178,11 @@ def _advise(part: StepPart, loader: PartLoader) -> str:
 
 def _can_compare(loader: PartLoader) -> bool:
     """Return whether a site with that `loader` computes enough examples at once to compare them with their parts."""
-    return min(loader.capacity.microbatch, loader.order.recipe.microbatch) >= 2 * loader.order.recipe.least
+    return min(loader.capacity.microbatch, loader.order.recipe.microbatch) >= 2 * _count_least(loader)
+
+
+def _count_least(loader: PartLoader) -> int:
+    return min(loader.order.recipe.least, _MAX_LEAST)
 
 
 def check_parts(
@@ -177,7 +193,7 @@ def check_parts(
     `declared` is the job's `loss_reduction`, if it has one. Training may fit where a trial does not, since that is
     not compiled. So a lack of memory only leads to smaller batches, and at last to `Parts.WANTED`.
     """
-    least = 2 * loader.order.recipe.least
+    least = 2 * _count_least(loader)
     limit = None if loader.capacity.has_own_batches else loader.capacity.microbatch
     compiles = False
     while True:
@@ -219,6 +235,7 @@ class _Trial:
         self._trainee = trainee
         self._order = loader.order
         self._capacity = loader.capacity
+        self._least = _count_least(loader)
         self._loss_scale = trainee.loss_scale
         self.largest = 0
 
@@ -247,7 +264,7 @@ class _Trial:
         capacity = self._capacity
         batches = takewhile(bool, map(order.peek, count(order.index)))
         wholes = (x[:limit] for batch in batches for x in list_microbatches(batch or [], order.recipe, capacity))
-        usable = (items for items in islice(wholes, _MAX_INSPECTED) if len(items) >= 2 * order.recipe.least)
+        usable = (items for items in islice(wholes, _MAX_INSPECTED) if len(items) >= 2 * self._least)
         chosen = list(islice(usable, len(COMPARED_SIZES)))
         if len(chosen) > 1 and not capacity.is_dealt:  # A custom sampler's batch may need all of its examples.
             chosen = [items[:size] for items, size in zip(chosen, COMPARED_SIZES, strict=False)]
@@ -258,7 +275,7 @@ class _Trial:
         self._run(examples, range(len(examples)), (0, 1), Parts.EVEN)
 
     def run_parts(self, rule: Parts, examples: list[Any]) -> Iterator[float]:
-        middle = max(self._order.recipe.least, len(examples) * 3 // 8)
+        middle = max(self._least, len(examples) * 3 // 8)
         shares = (range(middle), range(middle, len(examples)))
         for number, positions in enumerate(shares):
             counted = self._run(examples, positions, (number, len(shares)), rule)
@@ -266,7 +283,7 @@ class _Trial:
 
     def _run(self, examples: list[Any], positions: range, place: tuple[int, int], rule: Parts) -> Count:
         size = len(examples)
-        recipe = self._order.recipe._replace(batch=size, microbatch=size)
+        recipe = self._order.recipe._replace(batch=size, microbatch=size, least=self._least)
         first = FirstSite(gpus=self._capacity.gpus)
         capacity = self._capacity._replace(microbatch=size, has_own_batches=False, processes=1, rank=0, first=first)
         share = BatchShare(size, size, recipe.least, unit=size)

@@ -2,12 +2,9 @@
 
 from typing import NamedTuple
 
-from torch import nn
-
 from anabranch.errors import UsageError
 from anabranch.feed.source import ExampleSource
 from anabranch.utils.launch_info import is_hosted
-from anabranch.utils.torch_compat import is_batch_norm
 
 SEEDS = 1 << 32
 """The limit of a recipe's seed, and of the checksum of its data."""
@@ -31,7 +28,7 @@ class Recipe(NamedTuple):
         microbatch: Those that a process of the first site computes at once.
         multiple: The last batch of a pass is cut to a multiple of this.
         group: The number of consecutive examples that must stay together.
-        least: The fewest groups that the model can train on.
+        least: The fewest groups in a part of a microbatch, which batch norm needs for its statistics.
         seed: The seed of the order.
         checksum: That of the first site's data and order, with some of the bits above.
     """
@@ -59,19 +56,18 @@ class FirstSite(NamedTuple):
     gpus: int = 1
 
 
-def propose_recipe(source: ExampleSource, module: nn.Module, processes: int, accumulate: int, group: int = 1) -> Recipe:
+def propose_recipe(source: ExampleSource, processes: int, accumulate: int, group: int = 1) -> Recipe:
     """Return the recipe of a site whose `processes` each `accumulate` that many microbatches of `source`.
 
     Raises:
         UsageError: Not even two sites could divide its batches, in which each `group` of examples must stay whole.
     """
     size = source.microbatch * processes
-    least = 2 if source.microbatch > 1 and any(map(is_batch_norm, module.modules())) else 1
-    if size * accumulate >= 2 * least * group:
+    if size * accumulate >= 2 * group:
         multiple = size if source.drops_last else 1
-        return Recipe(size * accumulate, source.microbatch, multiple, group, least, source.seed % SEEDS)
-    if least * group > 1:
-        problem = f"because one has {size * accumulate} examples, and a site needs {least * group}. Use a larger batch"
+        return Recipe(size * accumulate, source.microbatch, multiple, group, 1, source.seed % SEEDS)
+    if group > 1:
+        problem = f"because one has {size * accumulate} examples, and a site needs {group}. Use a larger batch"
     else:
         problem = (
             "because each has one example. Use a larger batch, or accumulate with a trainer or with Accelerate's "

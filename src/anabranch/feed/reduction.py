@@ -1,7 +1,8 @@
 """The denominator of a loss, as autograd's graph shows it.
 
 Only the top of the graph is read: any plain numbers that scale the loss, and below those one node that is the whole
-loss. A sum of several losses shows nothing, and neither does a compiled one. `read_terms` looks into a sum.
+loss. A sum of several losses shows nothing, and neither does a compiled one. `read_terms` looks into a sum, and
+`has_only_means` at each of several losses.
 """
 
 import ctypes
@@ -29,6 +30,8 @@ _TERMS = frozenset({"Pow", "Abs", "Relu", "ClampMin", "LogSigmoid", "Softplus"})
 _ARITHMETIC = frozenset({"Add", "Sub", "Rsub", "Mul", "Div"})
 _PROPORTIONAL = _ARITHMETIC | {"Pow", "Abs", "Relu", "ClampMin", "MseLoss", "SmoothL1Loss", "HuberLoss"}
 _PROPORTIONAL |= {"Sum", "Mean", "Stack", "Cat", "Select", "Slice", "Sqrt"}
+_LINEAR = frozenset({"Add", "Sub", "Rsub", "Stack"})
+_OF_WEIGHTS = frozenset({"Pow", "Abs", "Sqrt", "Sum", "Mean", "Norm", "LinalgVectorNorm", "Stack", "Cat"})
 
 
 class Kind(Enum):
@@ -144,6 +147,66 @@ def read_terms(loss: Any) -> SumTerms:
     divisors = [divisor for divisor in map(_read_inner_divisor, nodes) if divisor is not None]
     size = 0 if _name(top) != "Sum" or any(map(_is_mask, nodes)) else math.prod(get_saved(top, "self_sym_sizes"))
     return SumTerms(size, divisors, [_read_mean(node) for node in nodes if _name(node) == "Mean"])
+
+
+def has_only_means(loss: object, examples: int) -> bool:
+    """Return whether `loss` only adds up means over that many `examples`, and penalties on the weights.
+
+    Example:
+        >>> weights = torch.ones(3, requires_grad=True)
+        >>> x = (torch.ones(8, 3) @ weights).abs()
+        >>> losses = x.mean() + weights.norm(), x.sum() / 8, x.mean() + x.sum(), x.mean().sqrt()
+        >>> [has_only_means(loss, 8) for loss in losses]
+        [True, True, False, False]
+    """
+    if not isinstance(loss, Tensor):
+        return False
+    pending: list[tuple[Any, tuple[float, ...]]] = [(_skip_conversions(loss.grad_fn, loss.output_nr), ())]
+    seen = set(pending)
+    while pending:
+        node, divisors = pending.pop()
+        if (number := _read_number(node)) is not None:
+            if not float(number):
+                continue
+            divisors += (float(number) if _name(node) == "Div" else 1 / float(number),)
+        elif _is_mean(node, divisors, examples) or _is_penalty(node):
+            continue
+        elif not (_name(node) in _LINEAR or (_name(node) in ("Sum", "Mean") and _is_stack(node))):
+            return False
+        following = {(each, divisors) for each in _list_inputs(node)} - seen
+        seen |= following
+        pending += following
+    return True
+
+
+def _is_stack(node: Any) -> bool:
+    return _name(*_list_inputs(node)) == "Stack"
+
+
+def _is_mean(node: Any, divisors: tuple[float, ...], examples: int) -> bool:
+    """Return whether `node`, with the `divisors` above it, gives each of that many `examples` the same weight."""
+    name = _name(node)
+    if name in _LOSSES and get_saved(node, "reduction") == _MEAN:
+        is_plain = name not in _OVER_LABELS or get_saved(node, "weight") is None
+        labels = get_saved(node, "target") if name in _OVER_LABELS else None
+        return is_plain and (labels is None or _count_terms(node) == labels.numel())
+    if name == "Mean":
+        return not (_is_stack(node) or _is_selection(*_list_inputs(node)))
+    if name not in _LOSSES | {"Sum"}:
+        return False
+    [summed, *_] = _list_inputs(node)
+    if name == "Sum" and _name(summed) == "Mean" and _read_mean(summed).has_first:
+        return True
+    size = math.prod(get_saved(node, "self_sym_sizes") or (examples,))
+    return any(math.isclose(abs(divisor), count, rel_tol=1e-6) for divisor in divisors for count in (examples, size))
+
+
+def _is_penalty(node: Any, depth: int = 0) -> bool:
+    """Return whether `node` surely depends only on the weights."""
+    if hasattr(node, "variable"):
+        return True
+    is_plain = _name(node) in _OF_WEIGHTS and depth < _MAX_DEPTH
+    return is_plain and all(_is_penalty(each, depth + 1) for each in _list_inputs(node))
 
 
 def _is_proportional(node: Any) -> bool:

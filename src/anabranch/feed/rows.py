@@ -3,6 +3,7 @@
 import copy
 import dataclasses
 from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from contextlib import suppress
 from itertools import chain, islice
 from numbers import Number
 from typing import Any, NamedTuple
@@ -98,10 +99,18 @@ class RowSource(ExampleSource):
 def open_source(loader: Any, processes: int, accumulate: int) -> ExampleSource:
     """Return the examples of `loader`, in a site whose `processes` each `accumulate` that many of its batches.
 
-    A step with several finished batches is divided into whole ones, and a step with only one into its rows.
+    A step with several finished batches is divided into whole ones, and a step with only one into its rows. A loader
+    with `batch_size=1` has finished batches too, if its one item has several rows.
     """
     source = ExampleSource(loader, processes)
-    return RowSource(loader) if source.is_collated and processes * accumulate == 1 else source
+    if processes * accumulate * source.microbatch > 1:
+        return source
+    if source.is_collated:
+        return RowSource(loader)
+    with suppress(UsageError):  # A single example may be any object.
+        if (rows := RowSource(loader)).microbatch > 1:
+            return rows
+    return source
 
 
 def _choose_layout(batch: Any, expected: int) -> bool:

@@ -1,7 +1,9 @@
 """The feed of a site in a job that splits its batches: the recipe on which the sites agree, and this site's share."""
 
+import math
 import time
 import zlib
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any, TypeVar
@@ -41,6 +43,7 @@ from anabranch.feed.source import ExampleSource
 from anabranch.feed.weighing import Count, PartWeights
 from anabranch.hosted.site import HostedSite
 from anabranch.job.elastic_group import ElasticGroup
+from anabranch.models.batch_statistics import count_least_examples, describe_small_batch, may_use_batch_statistics
 from anabranch.optim.scaling import adopt_scalings
 from anabranch.sites import NO_ITEMS, SiteProcesses, describe_gain, make_definition_error
 from anabranch.strategies.runtime.batch_share import BatchShare
@@ -60,6 +63,7 @@ _OTHER_DATA_CAUSES = (
     "The same files give other examples without a seed for a split, in another order of the files, with another "
     "number of workers that pack the data (dataset_num_proc), or with another version of a library or another variable."
 )
+_PAIR = 2
 _MAX_DROPPED = 10  # steps in a row. After those, the gradients are not finite because training has diverged.
 
 
@@ -76,6 +80,7 @@ class SplitFeed(Feed):
         declared: The script's `loss_reduction`, if it has named one.
         examples: The size of the site's data, if the script has named that.
         is_weighted: Whether the sites count by those sizes even if they seem to have the same data.
+        keeps_result: Whether the job's strategy allows only exact steps.
 
     Attributes:
         processes: The processes of this site.
@@ -100,6 +105,7 @@ class SplitFeed(Feed):
         examples: int | None = None,
         *,
         is_weighted: bool = False,
+        keeps_result: bool = True,
     ) -> None:
         super().__init__(sites)
         self._module = module
@@ -108,6 +114,7 @@ class SplitFeed(Feed):
         self._declared = declared
         self._examples = examples
         self._is_weighted = is_weighted
+        self._keeps_result = keeps_result
         hosted = HostedSite.read() if is_hosted() else None
         self._hosted = hosted
         self._is_host = bool(hosted and hosted.is_first)
@@ -139,6 +146,8 @@ class SplitFeed(Feed):
         self._had_tokens = False  # whether the loop has named those of its last step
         self._has_part = False  # Until a trainer has counted its step's part, its passes may be trials.
         self._first_microbatch = 1
+        self._pass: object = None  # that of the last part of a user's own loop
+        self._pass_examples = Counter[bool]()  # of that, by whether they have counted
         self._reported_count = 0
         self._reported_at = time.monotonic()
 
@@ -184,10 +193,10 @@ class SplitFeed(Feed):
         )  # A whole one may not fit.
         if accumulate == 1 or self.measured.known.counts_batches:
             return 1
-        if self._is_new_hosted and not has_limit:
+        if (self._is_new_hosted or self._has_batch_statistics) and not has_limit:
             return accumulate
         try:  # Other loops get each of their batches if that is possible.
-            propose_recipe(ExampleSource(loader, self.processes.size), self._module, self.processes.size, 1, group)
+            propose_recipe(ExampleSource(loader, self.processes.size), self.processes.size, 1, group)
         except UsageError:
             return accumulate
         return 1
@@ -195,13 +204,13 @@ class SplitFeed(Feed):
     def _propose_for_loop(self, loader: Any, accumulate: int, group: int) -> tuple[ExampleSource, Recipe]:
         source = open_source(loader, self.processes.size, accumulate)
         if accumulate > 1:
-            proposal = propose_recipe(source, self._module, self.processes.size, accumulate)
+            proposal = propose_recipe(source, self.processes.size, accumulate)
             return source, proposal._replace(checksum=TAKES_MICROBATCHES)
         if source.microbatch % group:
             raise UsageError(
                 f"multiple_of is {group}, but a batch has {source.microbatch} examples. Pass a divisor of that."
             )
-        return source, propose_recipe(source, self._module, self.processes.size, 1, group)
+        return source, propose_recipe(source, self.processes.size, 1, group)
 
     def _describe_loop(self, recipe: Recipe) -> None:
         if recipe.checksum & TAKES_MICROBATCHES:
@@ -209,10 +218,11 @@ class SplitFeed(Feed):
                 "They take whole microbatches, so the loop gets fewer than len(loader) batches. Count its steps by "
                 "accelerator.sync_gradients, and not by the index of the batch."
             )
-        self._say(
-            "Sums over the loader, such as an epoch's loss or its correct answers, now cover only this site's share. "
-            "replica.mean(value, weight) gives the mean over all sites."
-        )
+        if not self.measured.known.is_checked:
+            self._say(
+                "Sums over the loader, such as an epoch's loss or its correct answers, now cover only this site's "
+                "share. replica.sum(value) and replica.mean(value, weight) give those over all sites."
+            )
         if not is_hosted():
             self._say("To test whether this loop's parts add up to its batch, run: anabranch check -- COMMAND")
 
@@ -245,7 +255,7 @@ class SplitFeed(Feed):
         reader.accumulation = loaders.get_accumulation(loader)
         reader.rule = known.parts if known.losses else Parts.UNKNOWN
         reader.ruled = set(known.losses)
-        losses = LoopLosses(self._module, self.weights, reader, self._warn)
+        losses = LoopLosses(self._module, self.weights, reader, self._doubt)
         losses.sum_scale = self.processes.size * recipe.microbatch / recipe.batch
         losses.has_several = recipe.batch > recipe.microbatch
         losses.is_one_process = self.processes.size == 1
@@ -277,7 +287,7 @@ class SplitFeed(Feed):
         `has_own_loop` cannot adopt another batch.
         """
         self._undo.callback(source.close)
-        proposal = Recipe(*self.processes.broadcast(*proposal))
+        proposal = Recipe(*self.processes.broadcast(*proposal._replace(least=self._count_least(proposal))))
         is_resumed = bool(self.state.any())
         flags = COUNTS_DATA | proposal.checksum | self._choose_order(source) | self._choose_data_rule()
         order = JobOrder(source, proposal._replace(checksum=flags), limit)
@@ -287,6 +297,7 @@ class SplitFeed(Feed):
         proposal = proposal._replace(checksum=flags + own_checksum)
         self._gpus = own.gpus if own else 1
         recipe = self._agree(proposal, stored or own, is_stored=stored is not None)
+        self._check_least(recipe, source.microbatch)
         self.measured.adopt(is_resumed=is_resumed)
         adopt_scalings(self._optimizers, self.measured.known.optimizers)
         if has_own_loop:
@@ -318,7 +329,39 @@ class SplitFeed(Feed):
             text += " Each site counts by the size of its data." if counts_data else ""
             text += f" If that is not intended, give it the first site's data. {_OTHER_DATA_CAUSES}"
         self._say(text)
+        if is_resumed and self.first and (earlier := self.notes.list_texts(self._first_topic).get("", "")).isdecimal():
+            self._first_microbatch = int(earlier)
+            return self.open_further(source, limit=limit)
         return self._make_loader(order)
+
+    @property
+    def _first_topic(self) -> str:
+        """The topic of the note on this site's first microbatch. A trainer resumes with its present epoch's loader."""
+        return f"microbatch of {self._sites.membership.name if self._sites else ''}"
+
+    @property
+    def _has_batch_statistics(self) -> bool:
+        known = self.measured.known
+        return known.has_batch_statistics if known.is_checked else may_use_batch_statistics(self._module)
+
+    def _count_least(self, proposal: Recipe) -> int:
+        """Return the `Recipe.least` that this site would give a job with that `proposal`."""
+        if not (self._sites and self._has_batch_statistics):
+            return 1
+        least = count_least_examples(keeps_result=self._keeps_result)
+        return math.ceil(min(least, proposal.microbatch) / proposal.group)
+
+    def _check_least(self, recipe: Recipe, microbatch: int) -> None:
+        """Refuse a `recipe` whose parts would be too small for batch norm, here with that `microbatch` or anywhere."""
+        least = recipe.least * recipe.group
+        if recipe.least > 1 and self.share.batch < 2 * self.share.least:
+            needed = count_least_examples(keeps_result=self._keeps_result)
+            raise UsageError(describe_small_batch(recipe.batch, needed, describe_unsplit()))
+        if recipe.least > _PAIR and microbatch < least:  # A stored job may have a least of two.
+            raise UsageError(
+                f"This site computes {format_count(microbatch, 'example')} at once, but the job's batch norm needs "
+                f"{least} for its statistics. Give it a batch size of at least {least}."
+            )
 
     @property
     def needs_same_data(self) -> bool:
@@ -392,15 +435,16 @@ class SplitFeed(Feed):
     def open_further(self, source: ExampleSource, number: int = 0, limit: int | None = None) -> PartLoader:
         """Like `open`, for a loader that replaces the first, or for another with that `number`."""
         assert self.recipe is not None
+        if self._sites and self.first and source.microbatch != self._first_microbatch:
+            self.notes.post(self._first_topic, "", str(self._first_microbatch))
         recipe = self.recipe._replace(
             batch=max(1, self.recipe.batch * source.microbatch // self._first_microbatch),
+            microbatch=max(1, self.recipe.microbatch * source.microbatch // self._first_microbatch),
             seed=(self.recipe.seed + number * _LOADER_STRIDE) % SEEDS,
         )
         if number or recipe.batch != self.recipe.batch:
             size = source.microbatch * self.processes.size if self._microbatches else recipe.batch
             recipe = recipe._replace(multiple=size if source.drops_last else 1)
-        if self._microbatches:
-            recipe = recipe._replace(microbatch=source.microbatch)
         order = JobOrder(source, recipe, limit, self.notes if self._keeps_order(source, recipe) else None)
         order.topic += f" {number}" if number else ""
         return self._make_loader(order)
@@ -439,8 +483,8 @@ class SplitFeed(Feed):
         self.first = FirstSite(*values[size:]) if first or recipe.checksum & TAKES_MICROBATCHES else None
         self.state.copy_(self.state.new_tensor(recipe))
         self.share.batch = recipe.batch // recipe.group
-        self.share.least = recipe.least
         self.share.unit = recipe.microbatch if has_microbatches and recipe.group == 1 else 1
+        self.share.require_examples(recipe.least)
         if self._sites:
             self._sites.divide_again()
         else:
@@ -496,18 +540,22 @@ class SplitFeed(Feed):
             return None
         return self._losses.count() if self._losses else self.weights.count()
 
-    def note_comparison(self, *, is_compared: bool, is_changed: bool) -> None:
+    def note_comparison(self, *, is_compared: bool) -> None:
         if self._losses:
-            self._losses.note_comparison(is_compared=is_compared, is_changed=is_changed)
-        elif self._microbatches and is_changed and self.share.fraction < 1:
-            self._warn(CLIPPING)
+            self._losses.note_comparison(is_compared=is_compared)
+
+    def note_change(self) -> None:
+        if self._losses:
+            self._losses.note_change()
+        elif self._microbatches and 0 < self.share.fraction < 1:
+            self._doubt(CLIPPING)
 
     def note_clipping(self, *, is_early: bool, needs_scaler: bool) -> None:
         """Note that the loop clips, if `is_early` before its last backward pass, and that this `needs_scaler`."""
-        if is_early and self.share.fraction < 1:
-            self._warn(
+        if is_early and 0 < self.share.fraction < 1:
+            self._doubt(
                 "The loop clips before the last backward pass of a step, where each site has only the gradients of its "
-                "own part. The steps thus differ from one site's. Clip only once, right before the step."
+                "own part. Clip only once, right before the step."
             )
 
     @property
@@ -529,6 +577,8 @@ class SplitFeed(Feed):
             self._losses.end_passes(is_exact=is_exact, has_tokens=self._has_tokens)
         if self._check:
             self._check.review()
+        elif self.share.is_exact and self.processes.size > 1:  # Each process has read its own losses.
+            self.share.parts = Parts(self.processes.max(self.share.parts.value)[0])
         if not (is_exact or overflow or self.share.fraction == 1) and self._drop_undefined_gradient():
             count = Count(NO_ITEMS, NO_ITEMS)
         if count:
@@ -653,9 +703,19 @@ class SplitFeed(Feed):
         """Give the following gradients the weight of `microbatch`, times the `scale` that the framework needs."""
         self.weights.begin_microbatch(microbatch, scale)
 
+    def scale_sum(self, value: float) -> float:
+        examples = self._pass_examples
+        return value * (examples[True] / examples.total() if examples[False] else 1)
+
     def _begin_part(self, part: StepPart) -> None:
         self.count_part(part)
+        if self._pass != (present := (self._order, self._order and self._order.turn)):
+            self._pass = present
+            self._pass_examples.clear()
+        is_counted = not self._sites or self._sites.steps.has_examples
+        self._pass_examples[is_counted] += sum(each.examples for each in part.microbatches)
         if self._losses:
+            self._losses.reader.needs_proof = self.share.is_exact
             self.begin_microbatch(part.microbatches[0])
             self._losses.begin_part(part)
 
@@ -686,6 +746,12 @@ class SplitFeed(Feed):
         gain = describe_gain(self._sites.membership.gain.total, is_running=True)
         examples = format_count(self.recipe.batch, "example")
         self._say(f"This site takes {count * self.recipe.group:,} of each {examples}. {gain}".rstrip())
+
+    def _doubt(self, text: str) -> None:
+        """Report why the parts of the present step may not add up. An exact step is then taken again in one piece."""
+        if self.share.is_exact:
+            self.share.parts = Parts.UNDIVIDED
+        self._warn(text)
 
     def _warn(self, text: str) -> None:
         if self.processes.rank == 0 and text not in self._warnings:

@@ -94,6 +94,11 @@ class GradientWeight:
         self._undo = undo
         self._weight = 1.0
 
+    @property
+    def value(self) -> float:
+        """The present factor."""
+        return self._weight
+
     def set(self, weight: float) -> None:
         """Multiply the following gradients by `weight`."""
         self._weight = weight
@@ -167,6 +172,11 @@ class PartWeights:
     def is_last_microbatch(self) -> bool:
         """Whether the part has no later microbatch than the present one."""
         return len(self.weights) == len(self._part.microbatches)
+
+    @property
+    def factor(self) -> float:
+        """The number by which the present backward pass multiplies its gradients."""
+        return self._gradient_weight.value
 
     @property
     def wants_loss(self) -> bool:

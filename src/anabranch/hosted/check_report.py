@@ -1,7 +1,7 @@
 """The findings that a checked command hands to `anabranch check`, and its progress until then."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -33,6 +33,7 @@ class CheckedJob:
         alternates: Whether its optimizers step in turn, each after a backward pass of its own.
         obstacle: Any other reason why it cannot take exact steps.
         is_half: Whether it computes in half precision.
+        microbatch: The examples that a process computes at once.
     """
 
     weights: int = 0
@@ -47,6 +48,12 @@ class CheckedJob:
     alternates: bool = False
     obstacle: str = ""
     is_half: bool = False
+    microbatch: int = 0
+
+    @property
+    def keeps_result(self) -> bool:
+        """Whether its strategy allows only exact steps."""
+        return self.strategy in ("", "allreduce")
 
     @property
     def refusal(self) -> str:
@@ -124,6 +131,11 @@ class CheckReport:
         is_complete: Whether the program has run until the check had compared all the batches that it wanted to.
         length: The length of the parts' gradients over that of the whole ones, if only that has shown a difference.
         accesses: The files that the command has used, which only its launcher knows.
+        rounding: The change of a gradient by other rounding errors, or 0 if the parts agreed without that.
+        refusal: Any other reason than the verdict why a job must not begin, with its remedy.
+        adds_batches: Whether the program divides no batch, and so needs no proof.
+        site_buffers: The names of the buffers that each site would change by its own part, and merge later.
+        sums: The variables of a user's own loop that add up over its examples, and whether each only counts those.
     """
 
     verdict: Verdict
@@ -149,6 +161,11 @@ class CheckReport:
     length: float | None = None
     fingerprint: str | None = None
     accesses: Accesses | None = None
+    rounding: float = 0.0
+    refusal: str = ""
+    adds_batches: bool = False
+    site_buffers: Sequence[str] = ()
+    sums: Mapping[str, bool] = field(default_factory=dict)
 
     def write(self, hosted: HostedSite) -> None:
         """Leave this report for the launcher, in place of any earlier one."""

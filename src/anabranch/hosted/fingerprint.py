@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, NamedTuple
 
+from anabranch.utils.rounding import MAX_ROUNDING, find_loss_limit, is_rounding
+
 EXAMPLES = "examples"
 BATCHES = "batches"
 LOSS = "loss"
@@ -17,7 +19,6 @@ GRADIENT = "gradient"
 
 _DATA_TOLERANCE = 0.02  # Decoders of images differ in their last bits, and a dataset may convert to 16 bits.
 _SKETCH_MARGIN = 1.5  # The distance of two sketches only estimates that of their gradients.
-_LOSS_SHARE = 0.2  # of the gradient's tolerance, since a loss is a mean of many rounded terms
 _NOISE_FACTOR = 3
 _MAX_NOISE = 0.02
 
@@ -59,6 +60,7 @@ class Fingerprint:
         generator: What the step's random numbers depend on beside their seed, or "" if it draws none.
         noise: The relative change of the gradient in a repeat with the same seed, if there was one.
         variables: The names of the environment variables that the program's own files have read.
+        rounding: The relative change of the gradient by other rounding errors.
     """
 
     length: int = 0
@@ -72,6 +74,7 @@ class Fingerprint:
     generator: str = ""
     noise: float = 0.0
     variables: Sequence[str] = ()
+    rounding: float = 0.0
 
     @property
     def text(self) -> str:
@@ -101,6 +104,7 @@ class Fingerprint:
                 str(content["generator"]),
                 float(content["noise"]),
                 [*map(str, content["variables"])],
+                float(content.get("rounding", 0.0)),
             )
         except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
             return None
@@ -133,15 +137,22 @@ def compare_fingerprints(host: Fingerprint, own: Fingerprint) -> Match:
     if obstacle := _find_obstacle(host, own):
         return Match(differences, [*omissions, f"The loss and the gradient could not be compared, because {obstacle}."])
     tolerance = max(host.tolerance, own.tolerance) + _NOISE_FACTOR * own.noise
-    margin = _LOSS_SHARE * tolerance
+    rounding = max(host.rounding, own.rounding)
+    margin = find_loss_limit(tolerance, rounding)
     if (
         own.loss is not None
         and host.loss is not None
         and not math.isclose(own.loss, host.loss, rel_tol=margin, abs_tol=margin)
     ):
         differences[LOSS] = f"its first loss is {own.loss:.4g} in place of {host.loss:.4g}"
-    if (change := measure_change(host.gradient, own.gradient)) > _SKETCH_MARGIN * tolerance:
+    change = measure_change(host.gradient, own.gradient)
+    shorter, longer = sorted(math.hypot(*each.gradient) for each in (host, own))
+    if not is_rounding(change, shorter / longer if longer else 1.0, _SKETCH_MARGIN * tolerance, rounding):
         differences[GRADIENT] = f"its first gradient differs by about {change:.0%}"
+    if rounding > MAX_ROUNDING:
+        omissions.append(
+            f"Rounding changes the gradient by {rounding:.0%}, so only its length and the loss were compared."
+        )
     return Match(differences, omissions)
 
 

@@ -43,6 +43,7 @@ class Measurements:
         optimizers: The groups of each optimizer as `describe_scalings` has them, by its class.
         counts_batches: Whether a loop with Accelerate's accumulation needs every batch of its loader.
         clips_last: Whether a loop clips only after the last backward pass of a step, and needs no scaler for that.
+        has_batch_statistics: Whether a batch norm trains on the statistics of its batch.
     """
 
     is_checked: bool = False
@@ -53,6 +54,7 @@ class Measurements:
     optimizers: dict[str, str] = field(default_factory=dict)
     counts_batches: bool = False
     clips_last: bool = False
+    has_batch_statistics: bool = False
 
     @property
     def text(self) -> str:
@@ -81,6 +83,7 @@ class Measurements:
                 {name: str(groups) for name, groups in content["optimizers"].items()},
                 content.get("counts_batches") is True,
                 content.get("clips_last") is True,
+                content.get("has_batch_statistics") is True,
             )
         except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
             return cls()

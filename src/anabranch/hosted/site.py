@@ -27,6 +27,7 @@ Event = Literal[
     "skipped",
     "late",
     "pretended",
+    "marked",
 ]
 
 NOT_JOINED = 3
@@ -81,6 +82,7 @@ class HostedSite:
         allows_other_steps: Whether optimizers may step while the process is no site.
         check: What the command is only run to find out. It then has no token, and its output goes to `receipts`.
         measurements: For the first site, the text of what the job's check has measured.
+        sums: For a check of those, the `CheckReport.sums` of an earlier one.
         aligns_noise: Whether a check may give the parts of a batch the random numbers of the whole.
         seed: The job's seed for the global generators of Python, NumPy and torch, if it has one.
         hash_seed: The job's PYTHONHASHSEED, if it has one.
@@ -105,8 +107,9 @@ class HostedSite:
     start_sites: int | None = None
     output_name: str = ""
     allows_other_steps: bool = False
-    check: Literal["", "fingerprint", "result", "result and speed"] = ""
+    check: Literal["", "fingerprint", "result", "result and speed", "sums"] = ""
     measurements: str | None = None
+    sums: Mapping[str, bool] = field(default_factory=dict)
     aligns_noise: bool = True
     seed: int | None = None
     hash_seed: str | None = None
@@ -328,21 +331,6 @@ class Lineage(NamedTuple):
     first_name: str
 
 
-class ClipCall(NamedTuple):
-    """A loop's request to clip the gradients of some `parameters` at a `limit`.
-
-    Attributes:
-        run: Function that clips them at any limit, and returns what the loop's own call would.
-        scaler: The loop's `GradScaler`, if it has one and the call `knows_scaler`.
-    """
-
-    run: Callable[[float], Any]
-    parameters: Sequence[Any]
-    limit: float
-    scaler: Any = None
-    knows_scaler: bool = False
-
-
 @dataclass
 class _Process:
     """The state of a hosted process.
@@ -354,8 +342,7 @@ class _Process:
         outputs: The output folders that a check has replaced.
         own_strategy: The strategy that a checked script has named, if any.
         own_compress: The codec that it has named, if any.
-        on_clip: Function that makes the clipping calls of a user's own loop, while that is a site.
-        on_save: Function that gets what such a script saves in a file, from then on.
+        on_save: Function that gets what a user's own loop saves in a file, once it has been a site.
         earlier_files: The launcher's `EarlierFiles`, if the script has been resumed.
         can_save: Function that tells whether the site could be saved if its training ended now.
         find_open_step: Function that returns the step that the site should finish after a signal, or None.
@@ -368,7 +355,6 @@ class _Process:
     outputs: list[str] = field(default_factory=list)
     own_strategy: str = ""
     own_compress: str = ""
-    on_clip: Callable[[ClipCall], Any] | None = None
     on_save: Callable[[object], None] | None = None
     earlier_files: Any = None
     can_save: Callable[[], bool] = lambda: True

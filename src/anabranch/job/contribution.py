@@ -1,6 +1,6 @@
 """A site's contribution to an exact step: its gradient, and notes that travel beside it in the same round trip."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -37,7 +37,7 @@ class Contribution(NamedTuple):
 
     `examples` is the size of its batch, or 0 for the usual one. A stepper that `checks_gradient` deals with one that is
     not finite at any site, which is otherwise an error. `overlap_seconds` is that of an `Arrival`. `can_repeat` and
-    `is_missing` are those of `JobSteps.add_part`.
+    `is_missing` are those of `JobSteps.add_part`. `on_sealed` is called once any buckets that have left were checked.
     """
 
     gradient: Tensor
@@ -48,6 +48,7 @@ class Contribution(NamedTuple):
     overlap_seconds: float = 0.0
     can_repeat: bool = False
     is_missing: bool = False
+    on_sealed: Callable[[], object] = tuple
 
 
 class Stepper(Protocol):

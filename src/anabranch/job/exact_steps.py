@@ -104,6 +104,7 @@ class ExactSteps:
         sites.finish_queued_work()
         with record_function("anabranch::seal"):  # 1
             sealed = self._exchange.seal(own.gradient)
+            own.on_sealed()
             work = sites.steps.describe_step(taken, own.examples, is_counted=own.is_counted)
             arrival = sites.describe_arrival(taken + 1, work)._replace(overlap_seconds=own.overlap_seconds)
             proposal = Proposal(

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import NamedTuple
 
+from anabranch.job.share_reports import ShareReports, check_doubts
 from anabranch.sites import (
     REGULAR,
     Arrival,
@@ -17,7 +18,6 @@ from anabranch.sites import (
     plan_division,
 )
 from anabranch.strategies.runtime.batch_share import BatchShare
-from anabranch.utils.notices import notice
 from anabranch.utils.shares import Ending, Parts
 
 _LEAST_ITEMS = 1e-3  # In an arrival, 0 stands for a site that counts none.
@@ -85,7 +85,7 @@ class JobSteps:
         self._repeat: Repeat | None = None  # of the step of those, if their round was void
         self._divided = 0  # the examples that all sites take
         self._role = 0
-        self._is_batch_smaller = False
+        self._reports = ShareReports(membership)
         self.begin_task(0, 0)
 
     # The length.
@@ -129,6 +129,8 @@ class JobSteps:
     def switch(self, *, is_exact: bool) -> None:
         """Let the following steps be exact or local."""
         self.is_exact = is_exact
+        if self.share:
+            self.share.is_exact = is_exact
         self._membership.report_replays(are_slow=is_exact and not self.skips_idle)
 
     def to_job_step(self, steps: int) -> int:
@@ -264,6 +266,7 @@ class JobSteps:
             return arrival
         first = -1 if is_missing else self.share.positions.start
         can_repeat |= not arrival.share  # Only a loop that has trained on the batch knows that.
+        arrival = arrival._replace(is_doubtful=float(self.share.is_doubtful))
         return arrival._replace(first=first, divided=self._divided, role=self._role, can_repeat=float(can_repeat))
 
     def preview_step(self, items: float | None, terms: float | None) -> Work:
@@ -288,6 +291,7 @@ class JobSteps:
         if commit and (ending := find_ending(commit)) is not Ending.NONE:
             self.ending = ending
         if self.share:
+            check_doubts(commit.arrivals if commit else {})
             self._divide_after(commit)
             self._move_share(*self._locate_share())
 
@@ -306,26 +310,18 @@ class JobSteps:
         share = self.share
         assert share is not None
         site = self._membership.settings.site
-        counts, parts, wants_parts = plan_division(share.batch, self._arrivals, share.least, share.unit)
+        division = plan_division(share.batch, self._arrivals, share.least, share.unit)
+        counts, parts, wants_parts, _ = division
+        self._reports.show(division, self._arrivals, share, is_repeat=self._repeat is not None)
         repeat = self._repeat or Repeat()
         counts = dict(repeat.counts or counts)
         positions = locate_share(counts, site)
         divided = sum(counts.values())
-        self._report_smaller_batch(divided, share.batch)
         active = [each for each, count in counts.items() if count]
         before = active.index(site) if positions else 0
         is_whole = all(count % share.unit == 0 for count in counts.values())
         role = repeat.roles.get(site, 0)
         return positions.start, positions.stop, before, len(active), divided, role, is_whole, parts.value, wants_parts
-
-    def _report_smaller_batch(self, taken: int, batch: int) -> None:
-        was_smaller = self._is_batch_smaller
-        self._is_batch_smaller = 0 < taken < batch
-        if self._is_batch_smaller and not was_smaller and self._membership.processes.rank == 0:
-            notice(
-                f"Because of max_share, the present sites take only {taken / batch:.0%} of each batch, so the result "
-                "differs from one site's. To wait for more sites instead, pass min_sites."
-            )
 
     def _move_share(
         self,
@@ -349,6 +345,8 @@ class JobSteps:
         self.share.place = (before, sites)
         self.share.is_whole = bool(is_whole)
         self.share.job_parts = Parts(parts)
+        if self.share.job_parts is Parts.UNDIVIDED:  # The doubt must outlast the site that has had it.
+            self.share.parts = Parts.UNDIVIDED
         self.share.wants_parts = bool(wants_parts)
 
     def forget_fragments(self) -> None:

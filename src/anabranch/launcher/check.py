@@ -1,13 +1,15 @@
 """The run of a command for `anabranch check`, and for a new job of `host`."""
 
+import math
 import os
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from anabranch import __version__
 from anabranch.hosted.check_report import TOO_FEW_STEPS, Accesses, CheckReport, Progress
@@ -16,6 +18,7 @@ from anabranch.hosted.measurements import Measurements
 from anabranch.hosted.site import HostedSite
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals
 from anabranch.launcher.lines import ProgressLine, read_last_lines, say, show_last_lines
+from anabranch.launcher.verdict import may_begin
 
 _NO_INPUT = "EOF when reading a line"
 _REMEDIES = {
@@ -26,6 +29,15 @@ _REMEDIES = {
 }
 _SHOWN_CHARACTERS = 120
 _UNBUFFERED = {"PYTHONUNBUFFERED": "1"}
+_SUMS_SECONDS = 15.0  # after the first batch. A validation may follow each pass.
+
+
+class _Run(NamedTuple):
+    """A `command` that has been stopped, or has ended with that `code`. The file `log` has its output."""
+
+    command: Command
+    code: int | None
+    log: Path
 
 
 class CheckFailed(Exception):
@@ -65,57 +77,74 @@ def run_check(
 
     It runs in `folder`, and `settings` are further fields of its `HostedSite`. A command that fails while the check
     lines up its random numbers runs again without that, and a loop that cannot take whole microbatches without those.
+    A loop that keeps sums over its loader runs once more, to show whether it prints them.
     """
+    settings = {"check": "result and speed" if times_steps else "result", **(settings or {})}
+    settings["allows_other_steps"] = allows_other_steps
+    run = partial(_running, words, _UNBUFFERED | dict(environment or {}), folder)
+    while isinstance(result := _check_once(run, settings), dict):
+        settings |= result
+    if result.sums and may_begin(result):
+        settings |= {"check": "sums", "sums": result.sums, "measurements": result.measurements, "watched": ""}
+        with run(settings) as (command, _, _):
+            if (report := CheckReport.read(command.hosted)) and report.refusal:
+                return replace(result, refusal=report.refusal)
+    return result
+
+
+@contextmanager
+def _running(
+    words: Sequence[str], environment: Mapping[str, str], folder: Path | None, settings: Mapping[str, Any]
+) -> Iterator[_Run]:
+    """Run the command until its check has ended, and keep its receipts for the duration of the context."""
     signals = Signals()
     with ExitStack() as undo:
         temporary = undo.enter_context(
             tempfile.TemporaryDirectory(prefix="anabranch-check-", ignore_cleanup_errors=True)
         )
-        hosted = HostedSite(
-            __version__,
-            "",
-            temporary,
-            "",
-            "check",
-            is_first=True,
-            allows_other_steps=allows_other_steps,
-            check="result and speed" if times_steps else "result",
-        )
-        hosted = replace(hosted, **(settings or {}))
+        hosted = replace(HostedSite(__version__, "", temporary, "", "check", is_first=True), **settings)
         log = Path(temporary, "output.log")
         output = undo.enter_context(log.open("wb"))
         undo.enter_context(signals.forwarding())
-        command = undo.enter_context(
-            closing(Command(words, hosted, _UNBUFFERED | dict(environment or {}), output, folder))
-        )
-        hosted = command.hosted
+        command = undo.enter_context(closing(Command(words, hosted, environment, output, folder)))
         signals.add(command)
-        with closing(ProgressLine()) as line:
-            while (code := command.poll()) is None and not hosted.has_receipt("checked"):
-                doing = Progress.read(hosted).doing or " ".join(["starting.", *read_last_lines(log, 1)])
-                line.show(f"Checking, {line.seconds:.0f} s: {doing[:_SHOWN_CHARACTERS]}")
-                time.sleep(TICK_SECONDS)
-        report = CheckReport.read(hosted)
+        code = _wait(command, log)
         command.stop()
-        hosted.delete_leftovers()
+        command.hosted.delete_leftovers()
         if signals.received:
             raise CheckFailed(128 + signals.received[0], is_stopped=True)
+        yield _Run(command, code, log)
+
+
+def _wait(command: Command, log: Path) -> int | None:
+    """Show the progress of a checked `command` until it is over, and return its exit code if it has ended by itself."""
+    hosted = command.hosted
+    deadline = math.inf
+    with closing(ProgressLine()) as line:
+        while (code := command.poll()) is None and not hosted.has_receipt("checked") and line.seconds < deadline:
+            doing = Progress.read(hosted).doing or " ".join(["starting.", *read_last_lines(log, 1)])
+            if hosted.check == "sums":
+                doing = "reading what the script prints after its epochs"
+            if hosted.has_receipt("marked"):
+                deadline = min(deadline, line.seconds + _SUMS_SECONDS)
+            line.show(f"Checking, {line.seconds:.0f} s: {doing[:_SHOWN_CHARACTERS]}")
+            time.sleep(TICK_SECONDS)
+    return code
+
+
+def _check_once(
+    run: Callable[[Mapping[str, Any]], AbstractContextManager[_Run]], settings: Mapping[str, Any]
+) -> CheckReport | dict[str, Any]:
+    """Return the report of one `run` with these `settings`, or the changes of those with which it must run again."""
+    with run(settings) as (command, code, log):
+        hosted = command.hosted
+        report = CheckReport.read(hosted)
         progress = Progress.read(hosted)
-        changes: dict[str, Any] = {}
         if hosted.has_receipt("counts batches"):
-            changes = {"measurements": Measurements(counts_batches=True).text}
-        elif code and progress.is_aligning and not hosted.has_receipt("refused"):
+            return {"measurements": Measurements(counts_batches=True).text}
+        if code and progress.is_aligning and not hosted.has_receipt("refused"):
             say("The program has failed while the check lined up its random numbers. It runs again without that.")
-            changes = {"aligns_noise": False}
-        if changes:
-            return run_check(
-                words,
-                times_steps=times_steps,
-                allows_other_steps=allows_other_steps,
-                environment=environment,
-                folder=folder,
-                settings={**(settings or {}), **changes},
-            )
+            return {"aligns_noise": False}
         is_refused = hosted.has_receipt("refused")
         accesses = Accesses.collect(hosted) if hosted.watched else None
         if report and not (is_refused or (code and progress.part)):

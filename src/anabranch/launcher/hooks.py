@@ -1,6 +1,6 @@
 """The changes to a launched process: its optimizers cannot train apart from the job, and its trainers join it.
 
-A loop of the user's own also shows when it clips and saves, so that three lines are enough for it. Each patch acts
+A loop of the user's own also shows when it saves, so that three lines are enough for it. Each patch acts
 right after its library's import, since a script may import the functions by name.
 """
 
@@ -13,7 +13,7 @@ from types import ModuleType, TracebackType
 from typing import Any, NoReturn
 
 from anabranch.errors import AnabranchError
-from anabranch.hosted.site import NOT_JOINED, ClipCall, HostedSite, process
+from anabranch.hosted.site import NOT_JOINED, HostedSite, process
 from anabranch.launcher.attempts import EarlierFiles
 from anabranch.launcher.lines import append_to_log, say
 from anabranch.utils.launch import error_listeners
@@ -54,8 +54,6 @@ def patch_module(module: ModuleType) -> None:
 
     if module.__name__ == "safetensors.torch":
         patch_safetensors()
-    elif module.__name__ == "accelerate.accelerator":
-        patch_accelerator(module)
     elif module.__name__ == "transformers.trainer":
         trainers.patch_trainer(module, hosted, refuse)
     elif module.__name__ == "transformers.training_args":
@@ -141,14 +139,9 @@ def _route_messages() -> None:
 
 
 def patch_torch() -> None:
-    """Let a site's loop see the calls of torch's clipping functions and of `torch.save`."""
+    """Let a site's loop see the calls of `torch.save`."""
     import torch
-    from torch.nn import utils
 
-    utils.clip_grad_norm_ = _watch_clipping(utils.clip_grad_norm_, "max_norm")
-    utils.clip_grad_value_ = _watch_clipping(utils.clip_grad_value_, "clip_value")
-    utils.clip_grad.clip_grad_norm_ = utils.clip_grad_norm_
-    utils.clip_grad.clip_grad_value_ = utils.clip_grad_value_
     torch.save = torch.serialization.save = _watch_saving(torch.save)  # Pickle looks for it by its second name.
 
 
@@ -157,41 +150,6 @@ def patch_safetensors() -> None:
     from safetensors import torch as safetensors_torch
 
     safetensors_torch.save_file = _watch_saving(safetensors_torch.save_file)
-
-
-def patch_accelerator(module: ModuleType) -> None:
-    """Let it see the clipping of the `Accelerator` in this `module`, which does not use torch's function."""
-    clip = module.Accelerator.clip_grad_norm_
-
-    @wraps(clip)
-    def clip_grad_norm_(self: Any, parameters: Any, max_norm: float, *args: Any, **keywords: Any) -> Any:
-        if process.on_clip is None:
-            return clip(self, parameters, max_norm, *args, **keywords)
-        listed = _to_list(parameters)
-        self.unscale_gradients()
-
-        def run(limit: float) -> Any:
-            self.unscale_gradients = lambda *_: None  # A scaler refuses to do that twice.
-            try:
-                return clip(self, listed, limit, *args, **keywords)
-            finally:
-                del self.unscale_gradients
-
-        return process.on_clip(ClipCall(run, listed, max_norm, self.scaler, knows_scaler=True))
-
-    module.Accelerator.clip_grad_norm_ = clip_grad_norm_
-
-
-def _watch_clipping(clip: Callable[..., Any], limit_name: str) -> Callable[..., Any]:
-    @wraps(clip)
-    def clip_at_right_time(parameters: Any, *args: Any, **keywords: Any) -> Any:
-        if process.on_clip is None or not (args or limit_name in keywords):
-            return clip(parameters, *args, **keywords)
-        listed = _to_list(parameters)
-        limit = args[0] if args else keywords.pop(limit_name)
-        return process.on_clip(ClipCall(lambda x: clip(listed, x, *args[1:], **keywords), listed, limit))
-
-    return clip_at_right_time
 
 
 def _watch_saving(save: Callable[..., Any]) -> Callable[..., Any]:
@@ -206,7 +164,3 @@ def _watch_saving(save: Callable[..., Any]) -> Callable[..., Any]:
         return result
 
     return save_and_note
-
-
-def _to_list(parameters: Any) -> list[Any]:
-    return [parameters] if hasattr(parameters, "requires_grad") else list(parameters)

@@ -38,7 +38,7 @@ from anabranch.launcher.resuming import add_progress, ask_to_resume, await_other
 from anabranch.launcher.sending import check_sent
 from anabranch.launcher.snapshot import hash_unsent, list_changes, write_snapshot
 from anabranch.launcher.succession import ask_to_publish, check_no_stranded_site, take_over
-from anabranch.launcher.verdict import describe_result, find_result, find_step_kind
+from anabranch.launcher.verdict import describe_result, find_result, find_step_kind, may_begin
 from anabranch.sites import (
     Reports,
     SharedFiles,
@@ -227,12 +227,11 @@ def _check_job(options: HostOptions, record: JobRecord) -> tuple[int, CheckRepor
             say(outcome)
         return failure.code, None
     say(" ".join(describe_result(report, find_step_kind(report.job))))
-    result = find_result(report, find_step_kind(report.job))
-    if result == "different":
-        say(f"{outcome} To train all the same, pass --no-check.")
-    elif result == "refused":
-        say(outcome)
-    return int(result in ("different", "refused")), report
+    if may_begin(report):
+        return 0, report
+    is_final = find_result(report, "exact") == "refused"
+    say(outcome if is_final else f"{outcome} To train all the same, pass --no-check.")
+    return 1, report
 
 
 def _reach_coordinator(token_file: str) -> Token:

@@ -4,6 +4,8 @@ from dataclasses import replace
 from typing import Literal
 
 from anabranch.hosted.check_report import CheckedJob, CheckReport
+from anabranch.utils.formatting import format_name_list
+from anabranch.utils.rounding import MAX_ROUNDING
 
 Result = Literal["same", "close", "different", "refused", "unknown"]
 StepKind = Literal["exact", "compressed", "local", "any"]
@@ -13,8 +15,8 @@ _FIRST_LINES = {
     "same": "The result would be the same on several machines.",
     "close": "The result would be close on several machines, but not the same.",
     "different": "The result would differ on several machines.",
-    "refused": "A job would be refused, because it cannot take exact steps.",
-    "unknown": "Not checked.",
+    "refused": "A job would be refused.",
+    "unknown": "Nothing was compared.",
 }
 _HIDDEN = "The result would probably be close, but random noise could hide a difference."
 _UNRULED = "The result would differ on several machines, unless `host` checks the job."
@@ -41,21 +43,28 @@ def find_result(report: CheckReport, steps: StepKind) -> Result:
     """Return how the result of a job with that kind of `steps` would compare with one machine's."""
     if report.verdict == "different":
         return "different"
-    if report.job.refusal:
+    if report.job.refusal or report.refusal:
         return "refused"
     if report.verdict == "unchecked":
         return "unknown"
     is_inexact = steps != "exact" or report.verdict == "hidden" or report.has_batch_norm or bool(report.warnings)
-    return "close" if is_inexact or _list_random_causes(report) else "same"
+    return "close" if is_inexact or report.site_buffers or _list_random_causes(report) else "same"
+
+
+def may_begin(report: CheckReport) -> bool:
+    """Return whether the job of `report` may begin. One that divides its batches needs a proof that it can."""
+    return report.adds_batches or find_result(report, "exact") in ("same", "close")
 
 
 def describe_result(report: CheckReport, steps: StepKind) -> list[str]:
     """Return the paragraphs on the result of a job with that kind of `steps`, beginning with the verdict."""
     result = find_result(report, steps)
     first_line = _FIRST_LINES[result]
-    if result == "refused":
+    if result == "refused" and report.job.refusal:
         remedy = "Pass --strategy auto for local steps, whose result is close to that of one machine."
-        return [first_line, f"The reason is that {report.job.refusal}. {remedy}"]
+        return [first_line, f"It cannot take exact steps, because {report.job.refusal}. {remedy}"]
+    if result == "refused":
+        return [first_line, report.refusal]
     if report.difference is None or report.noise is None or report.limit is None:
         return [first_line, f"{report.cause} {report.remedy}".strip()]
     difference = _format_fraction(report.difference)
@@ -77,6 +86,8 @@ def describe_result(report: CheckReport, steps: StepKind) -> list[str]:
     else:
         batches = "one batch" if report.batches == 1 else f"{report.batches} batches"
         size = f"The parts of {batches} gave the gradient of the whole to within {difference}."
+        size += f" Rounding alone changes it by {_format_fraction(report.rounding)}." if report.rounding else ""
+        size += " So only its length and the loss were compared." if report.rounding > MAX_ROUNDING else ""
     if not report.is_complete:
         size += " The program ended or saved before the check had seen the rest of its batches."
     return [first_line, *filter(None, [size, report.remedy, *report.warnings, _describe_deviations(report, steps)])]
@@ -98,11 +109,14 @@ def _describe_deviations(report: CheckReport, steps: StepKind) -> str:
         *others, last = causes
         names = f"{', '.join(others)} and {last}" if others else last
         sentences.append(f"In a job, {names} would change the result as another seed does.")
-    is_otherwise_same = report.verdict == "same" and steps == "exact" and not (report.has_batch_norm or report.warnings)
+    has_other_cause = report.has_batch_norm or report.warnings or report.site_buffers
+    is_otherwise_same = report.verdict == "same" and steps == "exact" and not has_other_cause
     if causes and is_otherwise_same:
         sentences.append("Apart from that, it would be the same.")
     if report.has_batch_norm:
         sentences.append("Batch norm's statistics were fixed. In a job, each site takes them from its own part.")
+    if report.site_buffers:
+        sentences.append(f"Each site changes {format_name_list(report.site_buffers, 3)} by its own part.")
     if steps == "compressed":
         sentences.append("The job would compress its gradients, which rounds them.")
     elif steps == "any":

@@ -124,15 +124,18 @@ class Spread:
         if joined and is_checked():
             from anabranch.loop.site.checked import make_checked_feed
 
-            checked = make_checked_feed(joined.processes, module, loss_reduction, setup.optimizers, steps)
+            checked = make_checked_feed(joined.processes, module, loss_reduction, setup.optimizers, steps, averages)
             setup = replace(setup, split=checked)
             steps = ENDLESS
         elif split_batches:
             from anabranch.feed.split_feed import SplitFeed  # It loads the package `sites`.
 
             is_weighted = bool(getattr(strategy, "weight_by_examples", False))
+            keeps_result = bool(sites and sites.loop.keeps_exact) or capabilities_of(strategy).averages_gradients
             feed = SplitFeed(
-                sites, setup.site_processes, module, setup.optimizers, loss_reduction, examples, is_weighted=is_weighted
+                *(sites, setup.site_processes, module, setup.optimizers, loss_reduction, examples),
+                is_weighted=is_weighted,
+                keeps_result=keeps_result,
             )
             setup = replace(setup, split=feed)
         setup.events.total_steps = steps
@@ -183,6 +186,11 @@ class Spread:
         if places:
             _holding_loops.add(self)
             self._undo.callback(_holding_loops.discard, self)
+        self._clipping = self._undo.enter_context(ExitStack())
+        if (comm.size > 1 or joined) and self._runners[0].awaits_mean:
+            from anabranch.loop.clipping import Clipping  # Other strategies clip each worker's own gradients.
+
+            Clipping(setup, self._runners, self._clipping)
         if checked:
             call_at_end(self, checked.end_with_loop)
 
@@ -349,9 +357,21 @@ class Spread:
                 return self._progress.workers.average_inside(number, weight)[0]
             return self._progress.workers.compute_mean(self.steps, number, weight)
 
+    def sum(self, value: float | Tensor) -> float:
+        """Return the sum of `value` over all processes, which call this method at the same step and get one result.
+
+        With `split_batches`, it completes a sum over the last pass of the prepared loader, such as that of its correct
+        answers. A site counts only as far as its batches did. One that has failed is left out.
+        """
+        self._check_connected("sum")
+        number = self._progress.feed.scale_sum(_to_number("value", value, "sum"))
+        with self._guard(is_whole=True):
+            is_behind = bool(self._elastic_group and self._progress.passes.is_behind)
+            return self._progress.workers.compute_sum(None if is_behind else self.steps, number)
+
     def _check_connected(self, method: str) -> None:
         if self._finished:
-            raise UsageError(f"{method} was called after finish, which disconnects. Call it inside the with block.")
+            raise UsageError(f"{method} was called after finish, which disconnects. Call it before that.")
 
     @cached_property
     def _progress(self) -> "LoopProgress":
@@ -493,8 +513,9 @@ class Spread:
     ) -> None:
         """Under "allreduce", average the gradients now instead of in the next step. Every rank must call this method.
 
-        Call it between the last backward pass and gradient clipping, to clip the average as with DDP. The loop may
-        then skip the step. The same holds while "auto" takes exact steps. Otherwise each rank clips its own gradients.
+        Call it after the last backward pass to read or change the average, as with DDP. The clipping functions of torch
+        and Accelerate do so by themselves. The loop may then skip the step. The same holds while "auto" takes exact
+        steps. Otherwise each rank keeps its own gradients.
 
         Args:
             optimizer: The optimizer that steps next. Default: all optimizers.
@@ -709,7 +730,7 @@ def start_managing(replica: Spread, arguments: "LoopArguments | None", site: "Si
         if site:
             from anabranch.loop.site.unshared import watching_unshared
 
-            replica._undo.enter_context(watching_unshared(setup.module, setup.optimizers))
+            replica._undo.enter_context(watching_unshared(setup))
         if arguments and not arguments.plan.is_offer:
             progress.end_if_due()
         progress.follow_schedules()
@@ -733,10 +754,9 @@ def end_with_result(replica: Spread, final: "Final") -> None:
 
 
 def watch_hosted_loop(replica: Spread) -> None:
-    """Let the loop of `replica`, which a launcher has started, clip the sites' mean and learn of an early save."""
+    """Let the loop of `replica`, which a launcher has started, learn of an early save."""
     from anabranch.hosted.site import process
-    from anabranch.loop.site.clipping import Clipping  # A loop without the launcher needs neither.
-    from anabranch.loop.site.unshared import EarlySaves
+    from anabranch.loop.site.unshared import EarlySaves  # A loop without the launcher needs neither.
 
     setup = replica._setup
     progress = replica._progress
@@ -755,11 +775,13 @@ def watch_hosted_loop(replica: Spread) -> None:
         if progress.has_ended and progress.workers.process == 0:
             saves.report()
 
-    clipping = Clipping(setup, progress, lambda scaler: replica.average_gradients(scaler=scaler), replica._undo)
-    process.on_clip = clipping.clip
     process.on_save = note_save
-    replica._undo.callback(setattr, process, "on_clip", None)
     atexit.register(report_saves)
+
+
+def leave_clipping(replica: Spread) -> None:
+    """Stop watching the clipping of `replica`, because a trainer's callback averages before that."""
+    replica._clipping.close()
 
 
 def call_at_end(replica: Spread, function: Callable[[BaseException | None], None]) -> None:
@@ -783,14 +805,15 @@ def _check_multiple(multiple_of: int) -> int:
     return multiple_of
 
 
-def _to_number(name: str, value: object) -> float:
-    """Return `value`, the argument `name` of `mean`, as a float."""
+def _to_number(name: str, value: object, method: str = "mean") -> float:
+    """Return `value`, the argument `name` of that `method`, as a float."""
     if isinstance(value, Tensor) and value.numel() == 1:
         return float(value.item())
     try:
         return float(value)  # type: ignore[arg-type]
     except (TypeError, ValueError, RuntimeError):
-        raise UsageError(f"The {name} of mean must be one number, got {value!r:.80}. Call it once for each.") from None
+        message = f"The {name} of {method} must be one number, got {value!r:.80}. Call it once for each."
+        raise UsageError(message) from None
 
 
 def _clone(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

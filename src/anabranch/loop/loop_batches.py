@@ -68,7 +68,7 @@ class LoopBatches:
             batches: Iterator[Any] = iter(())
             skipped_steps = None
             position = 0
-            while not progress.has_ended:
+            while not (progress.has_ended or position == feed.max_batches):
                 if progress.skip_idle_step():
                     continue
                 has_jumped = skipped_steps != (skipped_steps := progress.steps - progress.own_steps)

@@ -313,6 +313,12 @@ class Runner:
         self._early_step.begin()
 
     @property
+    def awaits_mean(self) -> bool:
+        """Whether the next step will replace the gradients by a mean that the loop has yet to get."""
+        averages = self._capabilities.averages_gradients or self.is_exact
+        return averages and not (self.has_begun or self.has_ended)
+
+    @property
     def has_begun(self) -> bool:
         """Whether the strategy has prepared the gradients for the optimizer's next step."""
         return self._loop.updating and not self.owes_update

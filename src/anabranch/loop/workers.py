@@ -101,6 +101,15 @@ class Workers:
         mean, weight = self.average_inside(value, weight)
         return self.average(step, {"": mean}, weight)[""]
 
+    def compute_sum(self, step: int | None, value: float) -> float:
+        """Return the sum of `value` over all processes, or without a `step` over those of this worker."""
+        total = torch.tensor([value], dtype=torch.float64, device="cpu")
+        self._reduce_inside(total, "sum")
+        if step is None:
+            return float(total)
+        answers = self.gather("sum", step, {"": float(total)})
+        return sum(each.get("", 0.0) for _, each in sorted(answers.items()))
+
     def average_inside(self, value: float, weight: float) -> tuple[float, float]:
         """Return the mean of `value` over this worker's processes, and the sum of their weights."""
         sums = torch.tensor([value * weight if weight else 0.0, weight], dtype=torch.float64, device="cpu")

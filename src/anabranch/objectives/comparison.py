@@ -2,7 +2,7 @@
 
 The caller runs the passes, with the code that also trains. Each gradient is represented by evenly spaced values, so a
 comparison needs little memory. Dropout and batch statistics are off. Whatever randomness remains is measured by
-repeating the whole microbatch, and only a difference far above that counts.
+repeating the whole microbatch, and only a difference far above that counts. So is the model's rounding.
 """
 
 import math
@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from anabranch.models.trial import evaluate_inner_modules, training_on_trial, without_compiling, without_noise
 from anabranch.seeding import private_generators
+from anabranch.utils.rounding import is_rounding
 from anabranch.utils.torch_compat import to_local
 
 COMPARED_SIZES = (4, 8, None, None)
@@ -27,6 +28,8 @@ _MAX_VALUES = 1 << 20
 _TOLERANCE = 0.003
 _HALF_TOLERANCE = 0.1  # Other shapes round differently in each layer.
 _NOISE_FACTOR = 3
+USUAL_WEIGHT = 0.02
+"""The size that stands for that of weights which are all zero."""
 
 
 class Comparison(NamedTuple):
@@ -37,12 +40,14 @@ class Comparison(NamedTuple):
         difference: The distance between the gradients in that way, or else in the first.
         length: The norm of the parts' gradient in the same way.
         noise: The distance between two gradients of the whole microbatch.
+        rounding: That between two with other rounding errors, if that had to be measured.
     """
 
     way: int | None
     difference: float
     length: float
     noise: float
+    rounding: float = 0.0
 
     @property
     def is_scaled(self) -> bool:
@@ -119,9 +124,25 @@ def compare_parts[B](
         for number, way in enumerate(ways):
             parts = [trial.run_parts(way, batch, seed) for seed, batch in enumerate(batches)]
             results.append(Comparison(None, *measure_distance(torch.stack(parts), wholes), noise))
-            if not agree(results[-1].difference > sampler.find_limit(noise)):
+            if not agree(not sampler.admits(results[-1])):
                 return results[-1]._replace(way=number)
+        nudge_weights(sampler.parameters, sampler.rounding)
+        repeats = [trial.run_whole(batch, seed) for seed, batch in enumerate(batches)]
+        rounding = measure_distance(torch.stack(repeats), wholes)[0]
+        for number, result in enumerate(results):
+            if not agree(not sampler.admits(result._replace(rounding=rounding))):
+                return result._replace(way=number, rounding=rounding)
         return results[0]
+
+
+@torch.no_grad()
+def nudge_weights(weights: Sequence[Tensor], size: float) -> None:
+    """Move each of the `weights` up or down by `size` times their root mean square. The caller must restore them."""
+    generator = torch.Generator().manual_seed(0)
+    for weight in map(to_local, weights):
+        usual = float(weight.norm()) / math.sqrt(weight.numel() or 1) or USUAL_WEIGHT
+        signs = torch.randint(2, weight.shape, generator=generator, dtype=torch.int8, device="cpu")
+        weight.add_(signs.to(weight.device) * 2 - 1, alpha=size * usual)
 
 
 def measure_distance(gradients: Tensor, wholes: Tensor) -> tuple[float, float]:
@@ -139,15 +160,20 @@ def combine_parts(sites: Sequence[tuple[float, Tensor]]) -> Tensor:
 
 
 class GradientSampler:
-    """The source of samples of the gradients of `module`, which also knows how far two of those may differ."""
+    """The source of samples of the gradients of `module`, which also knows how far two of those may differ.
+
+    Attributes:
+        parameters: The module's trained ones.
+        device: Their device.
+    """
 
     def __init__(self, module: nn.Module) -> None:
         self._module = module
-        self._parameters = [p for p in module.parameters() if p.requires_grad] or [*module.parameters()]
-        self.device = self._parameters[0].device
-        self._stride = (sum(to_local(p).numel() for p in self._parameters) // _MAX_VALUES) | 1
-        uses_tf32 = self.device.type == "cuda"  # Its convolutions do by default.
-        self._tolerance = 10 * _TOLERANCE if uses_tf32 else _TOLERANCE
+        self.parameters = [p for p in module.parameters() if p.requires_grad] or [*module.parameters()]
+        self.device = self.parameters[0].device
+        self._stride = (sum(to_local(p).numel() for p in self.parameters) // _MAX_VALUES) | 1
+        is_on_cpu = self.device.type == "cpu"  # A GPU's convolutions use TF32 by default.
+        self._tolerance = _TOLERANCE if is_on_cpu else 10 * _TOLERANCE
 
     def expect_half_precision(self) -> None:
         """Tolerate the rounding of 16 bits from now on."""
@@ -174,7 +200,7 @@ class GradientSampler:
 
     def sample_weights(self) -> Tensor:
         """Return evenly spaced values of the module's trained weights."""
-        return torch.cat([self.sample(parameter.detach()) for parameter in self._parameters])
+        return torch.cat([self.sample(parameter.detach()) for parameter in self.parameters])
 
     @property
     def rounding(self) -> float:
@@ -186,8 +212,13 @@ class GradientSampler:
         return noise > self._tolerance / _NOISE_FACTOR
 
     def find_limit(self, noise: float) -> float:
-        """Return the largest difference that rounding and that `noise` can explain."""
+        """Return the largest difference that the precision and that `noise` can explain in any model."""
         return self._tolerance + _NOISE_FACTOR * noise
+
+    def admits(self, comparison: Comparison) -> bool:
+        """Return whether its noise and its rounding can explain the difference in a `comparison`."""
+        limit = self.find_limit(comparison.noise)
+        return is_rounding(comparison.difference, comparison.length, limit, comparison.rounding)
 
     def sample(self, gradient: Tensor) -> Tensor:
         """Return a copy of evenly spaced values of `gradient`."""
@@ -196,7 +227,7 @@ class GradientSampler:
     def sample_all(self) -> Tensor:
         """Return evenly spaced values of the module's present gradients."""
         samples = []
-        for parameter in self._parameters:
+        for parameter in self.parameters:
             if parameter.grad is None:
                 samples.append(torch.zeros(-(-to_local(parameter).numel() // self._stride), device="cpu"))
             else:

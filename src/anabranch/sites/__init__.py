@@ -52,7 +52,14 @@ if TYPE_CHECKING:
     from anabranch.sites.log.origins import UNKNOWN_MODEL
     from anabranch.sites.log.pace import describe_balance, describe_shares
     from anabranch.sites.log.rollbacks import Rollback, add_rollback, get_last_rollback, merge_histories
-    from anabranch.sites.log.shares import divide_batch, divide_equally, fit_costs, locate_share, plan_division
+    from anabranch.sites.log.shares import (
+        Division,
+        divide_batch,
+        divide_equally,
+        fit_costs,
+        locate_share,
+        plan_division,
+    )
     from anabranch.sites.log.step_clock import StepClock
     from anabranch.sites.log.verdicts import (
         DIFFERENT_WEIGHTS,
@@ -65,7 +72,7 @@ if TYPE_CHECKING:
         find_place,
         has_different_data,
     )
-    from anabranch.sites.log.whole_steps import Repeat, leave_out_late, list_faulty
+    from anabranch.sites.log.whole_steps import Repeat, can_take_whole, leave_out_late, list_doubtful, list_faulty
     from anabranch.sites.member import Hooks, Membership, Record, Rejoined, Round
     from anabranch.sites.monitoring.job_log import JobLog
     from anabranch.sites.monitoring.progress import ProgressMeter
@@ -163,6 +170,7 @@ __all__ = [
     "Coordinator",
     "DefinedJob",
     "DialError",
+    "Division",
     "EarlyExchange",
     "FileChanged",
     "Hooks",
@@ -203,6 +211,7 @@ __all__ = [
     "Token",
     "Visit",
     "add_rollback",
+    "can_take_whole",
     "check_address",
     "check_no_token",
     "check_same_coordinator",
@@ -241,6 +250,7 @@ __all__ = [
     "is_relay_address",
     "is_variable_name",
     "leave_out_late",
+    "list_doubtful",
     "list_faulty",
     "listen",
     "listening_locally",
@@ -278,10 +288,10 @@ export_lazily(
         "sites.log.pace": "describe_balance describe_shares",
         "sites.log.step_clock": "StepClock",
         "sites.log.rollbacks": "Rollback add_rollback get_last_rollback merge_histories",
-        "sites.log.shares": "divide_batch divide_equally fit_costs locate_share plan_division",
+        "sites.log.shares": "Division divide_batch divide_equally fit_costs locate_share plan_division",
         "sites.log.verdicts": "DIFFERENT_WEIGHTS NEW NO_ITEMS SHIFTED SURE Arrival count_work find_place "
         "has_different_data",
-        "sites.log.whole_steps": "Repeat leave_out_late list_faulty",
+        "sites.log.whole_steps": "Repeat can_take_whole leave_out_late list_doubtful list_faulty",
         "sites.member": "Hooks Membership Record Rejoined Round",
         "sites.monitoring.progress": "ProgressMeter",
         "sites.processes": "SiteProcesses",

@@ -8,6 +8,7 @@ from typing import NoReturn
 import torch
 from torch import Tensor, nn
 
+from anabranch.check.buffers import sample_state
 from anabranch.check.course import Course, end_for_added_batches
 from anabranch.check.findings import explain_trainer
 from anabranch.check.patches import without_dropout
@@ -17,6 +18,7 @@ from anabranch.comm.base import Communicator
 from anabranch.hosted.check_report import CheckedJob
 from anabranch.hosted.site import process
 from anabranch.job.task_steps import WRITES_WEIGHTS
+from anabranch.models.batch_statistics import uses_batch_statistics
 from anabranch.models.state import preserving
 from anabranch.models.trial import without_compiling
 from anabranch.objectives.wrapped import find_counted
@@ -68,6 +70,7 @@ def check_task(
         strategy=_name_strategy(config, has_gradients=has_gradients),
         compress=config["compress"] or "",
         obstacle=WRITES_WEIGHTS if writes_weights else "",
+        microbatch=shard.share.batch // config.training.accumulate,
     )
     course = Course(module, shard.share, processes, job, lambda x: explain_trainer(x, is_cut=course.is_cut))
     if config.training.dtype not in ("float32", "float64"):
@@ -85,10 +88,15 @@ def check_task(
         batch = next(shard.iter_batches(0, order, course.length, request.start % course.length))
         began = time.perf_counter()
         gradients = []
-        if request.is_compared:
+        state = []
+        has_batch_statistics = False
+        if request.is_compared or request.is_undone:
             with _comparing(request, module, objective.weights, shift):
                 gradient = objective.gradient(batch)[1]
                 sample = course.sampler.sample(gradient)
+                if request.samples_state and has_gradients:
+                    state.append(sample_state(module))
+                    has_batch_statistics = uses_batch_statistics(module)
             if request.sets_direction:
                 shift.aim([gradient])
             examples = len(shard.share.positions) if shard.share.has_microbatches else len(batch)
@@ -99,7 +107,8 @@ def check_task(
             optimizer.step(objective.gradient(batch)[1])
         if not objective.weights.is_cpu:
             torch.accelerator.synchronize(objective.weights.device)
-        request = requests.send(Outcome(gradients, time.perf_counter() - began))
+        seconds = time.perf_counter() - began
+        request = requests.send(Outcome(gradients, seconds, state=state, has_batch_statistics=has_batch_statistics))
 
 
 def _name_strategy(config: Config, *, has_gradients: bool) -> str:
@@ -115,7 +124,7 @@ def _comparing(request: Request, module: nn.Module, weights: Tensor, shift: Weig
     """Prepare `module` and its flat `weights` for a compared `request`, and restore both when the context exits."""
     original = weights.to("cpu", copy=True)
     with preserving(module, on_host=True), without_compiling():
-        shift.apply(request.distance)
-        with without_dropout(module) if request.is_silenced else nullcontext():
+        shift.apply(request.distance, request.nudge)
+        with without_dropout(module) if request.is_compared and request.is_silenced else nullcontext():
             yield
     weights.copy_(original)

@@ -18,6 +18,7 @@ from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.errors import AnabranchError, PeerLost, UsageError, flag
 from anabranch.hosted.site import may_publish
 from anabranch.models import DBN
+from anabranch.models.batch_statistics import may_use_batch_statistics
 from anabranch.models.blocks import recomputing
 from anabranch.models.compiling import compiling
 from anabranch.models.parallel.network import SplitNetwork
@@ -55,7 +56,7 @@ from anabranch.training.inputs.data_servers import (
 from anabranch.training.inputs.own_rows import OwnRows
 from anabranch.training.inputs.placed import place_on_device
 from anabranch.training.inspection.label_counting import share_label_counter
-from anabranch.training.joining.splitting import ADDING, describe_splitting
+from anabranch.training.joining.splitting import ADDING, describe_splitting, divide_for_batch_norm
 from anabranch.training.journal import RunJournal
 from anabranch.training.length import warn_about_length
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase
@@ -367,6 +368,9 @@ class ModelPhases(ResolvedPhases):
             share.unit = phase.batch // phase.plan.accumulate
             share.parts = phase.plan.finding.parts
             share.warning = phase.plan.finding.warning if self._replica.team.rank == 0 else ""
+        if self._site and may_use_batch_statistics(module):
+            keeps_result = bool(options.keeps_exact) or capabilities_of(phase.plan.strategy).averages_gradients
+            divide_for_batch_norm(share, phase.batch // phase.plan.accumulate, keeps_result=keeps_result)
         limit = f" This site computes at most {microbatch:,} at once." if microbatch < phase.batch else ""
         if self._site:
             log_wrapped(describe_splitting(phase.batch) + limit)

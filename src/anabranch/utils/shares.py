@@ -25,6 +25,7 @@ class Parts(Enum):
     WEIGHTED = 5  # They add up by the denominators of a mean, which differ between examples.
     DIVIDED = 6  # They add up by the numbers that divide a sum.
     DIFFERENT = 7  # They do not add up, or that could not be found out.
+    UNDIVIDED = 8  # Not even whole microbatches are sure to add up.
 
     def __lt__(self, other: "Parts") -> bool:
         return bool(self.value < other.value)

@@ -16,7 +16,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from types import FunctionType
+from types import CellType, FunctionType
 from typing import TYPE_CHECKING, Any, cast
 
 import torch
@@ -255,6 +255,12 @@ def supports_step_hooks(optimizer: object) -> bool:
 def has_step_hooks(optimizer: Optimizer) -> bool:
     """Return whether `optimizer` has hooks around its step. Nothing public lists them."""
     return bool(optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
+
+
+def get_body_cell(function: Any) -> CellType:
+    """Return the cell through which one of torch's clipping functions calls its body. Its decorator is private."""
+    cell: CellType = function.__closure__[function.__code__.co_freevars.index("func")]
+    return cell
 
 
 def is_batch_norm(module: nn.Module) -> bool:

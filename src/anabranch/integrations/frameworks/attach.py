@@ -24,7 +24,7 @@ from anabranch.integrations.frameworks.attachment import (
 from anabranch.integrations.frameworks.ddp_sites import find_site
 from anabranch.integrations.frameworks.joined import JoinedTrainer
 from anabranch.loop.arguments import SiteOptions
-from anabranch.loop.handle import get_progress
+from anabranch.loop.handle import get_progress, leave_clipping
 from anabranch.loop.interface import spread
 from anabranch.loop.wrappers import unwrap_optimizers
 from anabranch.utils.launch_info import is_checked, is_hosted
@@ -131,6 +131,7 @@ def _call_spread(parts: TrainerParts, settings: Settings, job: JoinedTrainer | N
                 options["examples"] = site.add(options["examples"])
         trained = _with_other_parameters(parts.module, parts.wrapper, optimizers)
         replica = spread(trained, parts.optimizers, settings.strategy, **options)
+        leave_clipping(replica)
         for wrapper in wrappers:
             wrapper.require_forward_param_sync = False  # keeps the buffers that each rank restores
         link = None

@@ -25,7 +25,7 @@ _FILE = os.path.realpath(__file__)
 _ACCESSES = frozenset({"open", "exec", "import", "os.rename", "os.listdir", "os.scandir"})
 _READERS = ("getenv", "get", "__contains__", "setdefault", "expandvars")
 _WATCHED = (
-    *("torch", "safetensors.torch", "accelerate.accelerator"),
+    *("torch", "safetensors.torch"),
     *("transformers.trainer", "transformers.training_args", "lightning.pytorch", "pytorch_lightning"),
     "transformers.integrations.integration_utils",
 )

@@ -121,6 +121,11 @@ class EarlyBuckets:
         self._begin_passes()
         return round(overlap, 4)
 
+    def report_change(self) -> None:
+        """Tell the feed if the loop has changed a bucket of that step after it had left. Its round has yet to begin."""
+        if self.feed and self._sent and self._sent.is_changed and not self._has_more_passes:
+            self.feed.note_change()
+
     def end_round(self, *, is_counted: bool) -> None:
         """Learn from the round of that step, in which the site's gradient `is_counted` unless it was of no use."""
         sent = self._sent if is_counted else None
@@ -128,5 +133,4 @@ class EarlyBuckets:
         if sent and sent.is_accepted is not None:
             self._guess.note_result(is_right=sent.is_accepted)
         if self.feed:
-            is_changed = bool(sent and sent.is_changed and not self._has_more_passes)
-            self.feed.note_comparison(is_compared=bool(sent and sent.is_accepted), is_changed=is_changed)
+            self.feed.note_comparison(is_compared=bool(sent and sent.is_accepted))

@@ -305,6 +305,7 @@ class LoopStepper:
             overlap_seconds=overlap_seconds,
             can_repeat=self.feed is not None and self.feed.can_repeat,
             is_missing=is_missing,
+            on_sealed=self.early.report_change,
         )
 
     def _give(self, own: Tensor, mean: Tensor | None, notes: StepNotes) -> None:

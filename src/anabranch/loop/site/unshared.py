@@ -1,6 +1,6 @@
 """The detection of what a site does not share: optimizers and parameters unknown to `spread`, and early saves."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache
 from weakref import WeakSet
@@ -9,30 +9,27 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from anabranch.errors import UsageError
 from anabranch.hosted.check_report import CheckReport
-from anabranch.utils.launch_info import is_checked
+from anabranch.hosted.site import HostedSite
+from anabranch.loop.setup import Setup
+from anabranch.utils.launch_info import is_checked, is_hosted
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_compat import is_dtensor
 
 _MAX_DEPTH = 4
 
 
-def _report(finding: str) -> None:
-    if is_checked():  # The gradients of the known parameters could be equal, and yet the result would differ.
-        from anabranch.check.course import end_check
-
-        end_check(CheckReport("unchecked", finding))
-    notice(finding)
-
-
 class _Watch:
-    """The watch over a `module`. An optimizer that calls one of the `known`, or is called by one, is not foreign."""
+    """The watch over the loop with that `setup`. A known optimizer's wrapper, or its inner one, is not foreign."""
 
-    def __init__(self, module: nn.Module, known: Sequence[Optimizer]) -> None:
+    def __init__(self, setup: Setup) -> None:
+        module = setup.module
+        self._setup = setup
         self._module = module
         self._parameters = {id(p): p for p in module.parameters()}
         self._compares_parameters = not any(map(is_dtensor, self._parameters.values()))  # FSDP exchanges its own.
-        self._known = known
+        self._known = setup.optimizers
         self._checked = WeakSet[Optimizer]()
         self._running = WeakSet[Optimizer]()
         self._is_in_known_step = False
@@ -47,13 +44,28 @@ class _Watch:
         elif optimizer not in self._checked:
             self._checked.add(optimizer)
             is_relevant = any(id(p) in self._parameters for group in optimizer.param_groups for p in group["params"])
-            if is_relevant and not self._is_in_known_step:
+            if (is_relevant or self._trains_on_part) and not self._is_in_known_step:
                 self._running.add(optimizer)
+
+    @property
+    def _trains_on_part(self) -> bool:
+        """Whether a hosted loop now has its part of a batch, on which it may train a model of any kind."""
+        is_in_batch = bool(self._setup.split and self._setup.open_step.sees_batches)
+        return is_in_batch and is_hosted() and not HostedSite.read().allows_other_steps
+
+    def _report(self, finding: str) -> None:
+        if is_checked():  # The gradients of the known parameters could be equal, and yet the result would differ.
+            from anabranch.check.course import end_check
+
+            end_check(CheckReport("unchecked", refusal=finding))
+        if self._setup.split and self._setup.split.share.is_exact:
+            raise UsageError(finding)
+        notice(finding)
 
     def _report_new_parameter(self) -> None:
         for name, parameter in self._module.named_parameters():
             if id(parameter) not in self._parameters and parameter.is_leaf and parameter.grad is not None:
-                _report(
+                self._report(
                     f"The module has got its parameter {name} after spread was called, so the sites do not share it. "
                     "Build the whole model before you create the optimizer and call spread."
                 )
@@ -64,10 +76,14 @@ class _Watch:
             self._is_in_known_step = False
         elif optimizer in self._running:
             self._running.discard(optimizer)
-            _report(
-                f"Another optimizer ({type(optimizer).__name__}) steps the module's parameters. The sites neither "
-                "count its steps nor exchange after them. Create all optimizers first, and pass them to spread as a "
-                "list."
+            is_inside = any(id(p) in self._parameters for group in optimizer.param_groups for p in group["params"])
+            outside = (
+                " The module must hold their parameters, as a ModuleList of all networks does. If this one does not "
+                "train the job's model, pass --allow-other-steps to the launcher."
+            )
+            self._report(
+                f"Another optimizer ({type(optimizer).__name__}) steps parameters that the sites would not share. "
+                f"Create all optimizers first, and pass them to spread as a list.{'' if is_inside else outside}"
             )
 
 
@@ -91,10 +107,10 @@ def _install_hooks() -> None:
 
 
 @contextmanager
-def watching_unshared(module: nn.Module, known: Sequence[Optimizer]) -> Iterator[None]:
-    """Report any optimizer but the `known` that steps the `module`, and a parameter that is new."""
+def watching_unshared(setup: Setup) -> Iterator[None]:
+    """Report any optimizer that trains beside those of `setup`, and a parameter that is new in its module."""
     _install_hooks()
-    _watches.append(watch := _Watch(module, known))
+    _watches.append(watch := _Watch(setup))
     try:
         yield
     finally:

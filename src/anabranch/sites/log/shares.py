@@ -6,7 +6,8 @@ count changes much. Counts follow the examples per second, which over a few roun
 k is. But they change only if the longest step would become clearly shorter, and that depends on k.
 
 If a step accumulates several microbatches, the counts are multiples of those, which is right for any loss. They are
-finer only if that clearly shortens the step, and a site has found that the parts of a microbatch add up.
+finer only if that clearly shortens the step, and a site has found that the parts of a microbatch add up. If exact steps
+cannot be divided in any way that is sure to be right, one site takes the whole batch.
 """
 
 import math
@@ -62,11 +63,13 @@ class Division(NamedTuple):
         counts: The examples, by site.
         parts: The highest value that any site has found.
         wants_parts: Whether the sites should find out, because a site needs that or finer shares would save time.
+        is_undivided: Whether one site takes all examples, because their parts may not add up.
     """
 
     counts: dict[str, int]
     parts: Parts = Parts.UNKNOWN
     wants_parts: bool = False
+    is_undivided: bool = False
 
 
 def plan_division(batch: int, arrivals: Mapping[str, Arrival], least: int = 1, microbatch: int = 1) -> Division:
@@ -84,7 +87,12 @@ def plan_division(batch: int, arrivals: Mapping[str, Arrival], least: int = 1, m
     known = [next((x for x in Parts if x.value == each.parts), Parts.DIFFERENT) for each in arrivals.values()]
     parts = max(known)
     unit = microbatch if microbatch < batch and batch % microbatch == 0 else 1
-    is_finer_faster = unit > 1 and _is_finer_faster(batch, arrivals, least, unit)
+    has_no_pieces = parts in (Parts.WANTED, Parts.UNDIVIDED) or (parts is Parts.DIFFERENT and unit < microbatch)
+    able = [site for site, x in arrivals.items() if x.is_gradient and not 0 < x.max_share < 1]
+    if has_no_pieces and able:
+        taker = min(able, key=lambda site: arrivals[site].parts == Parts.WANTED.value)
+        return Division({site: batch if site == taker else 0 for site in arrivals}, parts, Parts.WANTED in known, True)
+    is_finer_faster = unit > least and _is_finer_faster(batch, arrivals, least, unit)
     unit = 1 if is_finer_faster and parts.may_be_apart else unit
     counts = _limit_counts(divide_batch(batch, arrivals, least, unit), arrivals, least, unit)
     return Division(counts, parts, is_finer_faster or Parts.WANTED in known)

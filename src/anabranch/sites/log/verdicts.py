@@ -71,7 +71,8 @@ class Arrival(NamedTuple):
 
     In an exact step of split batches, its part begins at the position `first` of the `divided` ones that all sites
     take. `whole_steps.py` reads those, the site's `role`, and whether it `can_repeat` the step. A gradient of the whole
-    batch keeps its weight even if it `is_undefined`, which means not finite.
+    batch keeps its weight even if it `is_undefined`, which means not finite. A part `is_doubtful` if the site is not
+    sure that it adds up with the others to the whole batch.
     """
 
     step: int
@@ -113,6 +114,7 @@ class Arrival(NamedTuple):
     role: float = 0.0
     can_repeat: float = 0.0
     is_undefined: float = 0.0
+    is_doubtful: float = 0.0
 
 
 def has_all_steps(arrival: Arrival) -> bool:

@@ -4,6 +4,7 @@ Each site names the positions of its part. A round is void, and the sites take i
 
     the round shows                               the next attempt at the step
     a gap or an overlap between the parts         has new shares
+    a doubtful part                               has whole microbatches, or gives one site the whole batch
     a part that is not finite or very large       swaps that suspect part with a sound site's
     such a part again, or no sound site           gives one site the whole batch, and that result counts
 
@@ -33,6 +34,8 @@ class Repeat(NamedTuple):
 
 def plan_repeat(arrivals: Arrivals, weights: Weights) -> Repeat | None:
     """Return how the step of a round is repeated, or None if it counts. The arguments are those of its `Commit`."""
+    if list_doubtful(arrivals):
+        return Repeat()
     if not _can_repeat(arrivals):
         return None
     parts = {site: x for site, x in sorted(arrivals.items(), key=lambda entry: entry[1].first) if x.batch}
@@ -59,7 +62,18 @@ def leave_out_late(arrivals: Arrivals) -> Arrivals:
     A site that was too late for its part could be so at every attempt. It gets none, if the others have room.
     """
     punctual = {site: x for site, x in arrivals.items() if x.first >= 0}
-    return punctual if sum(x.max_share or 1 for x in punctual.values()) >= 1 else arrivals
+    has_room = sum(x.max_share or 1 for x in punctual.values()) >= 1
+    return punctual if has_room and not list_doubtful(arrivals) else arrivals
+
+
+def list_doubtful(arrivals: Arrivals) -> list[str]:
+    """Return the IDs of the sites whose parts must not count, because they may not add up to the whole batch."""
+    return [] if _is_ending(arrivals) else [site for site, x in arrivals.items() if x.is_doubtful]
+
+
+def can_take_whole(arrivals: Arrivals) -> bool:
+    """Return whether any site could repeat the step of these `arrivals` with its whole batch."""
+    return _can_repeat(arrivals) and any(_fits(x, 1.0) for x in arrivals.values())
 
 
 def list_misplaced(arrivals: Arrivals) -> list[str]:
@@ -82,9 +96,13 @@ def list_faulty(arrivals: Arrivals, weights: Weights) -> list[str]:
     return [site for site, x in arrivals.items() if is_sound and x.role == SUSPECT]
 
 
+def _is_ending(arrivals: Arrivals) -> bool:
+    return any(x.ending == Ending.AT_ONCE.value for x in arrivals.values())
+
+
 def _can_repeat(arrivals: Arrivals) -> bool:
-    is_ending = any(x.ending == Ending.AT_ONCE.value for x in arrivals.values())
-    return all(x.can_repeat for x in arrivals.values()) and not (is_ending or has_different_data(arrivals.values()))
+    is_able = all(x.can_repeat for x in arrivals.values())
+    return is_able and not (_is_ending(arrivals) or has_different_data(arrivals.values()))
 
 
 def _is_whole(parts: list[Arrival]) -> bool:

@@ -4,8 +4,11 @@ from collections.abc import Callable, Sequence
 
 from torch import Tensor
 
+from anabranch.errors import UsageError
 from anabranch.types import Batch
 from anabranch.utils.shares import Parts
+
+_DIFFERS = "The result thus differs from that of one site."
 
 
 class BatchShare:
@@ -27,7 +30,8 @@ class BatchShare:
         parts: What this site has found out about the parts of a microbatch.
         job_parts: What the sites of the last round had found out.
         wants_parts: Whether those need to know more.
-        warning: The notice that is due when the site first cuts a microbatch.
+        warning: The cause and the remedy that are due when the site first cuts a microbatch.
+        is_exact: Whether the site takes exact steps, in which no doubtful part counts.
         read_again: Function that returns the present part of the batch that a `Shard` has last yielded.
     """
 
@@ -46,6 +50,7 @@ class BatchShare:
         self.job_parts = Parts.UNKNOWN
         self.wants_parts = False
         self.warning = ""
+        self.is_exact = False
 
     @property
     def fraction(self) -> float:
@@ -67,6 +72,20 @@ class BatchShare:
         """Whether the site's microbatches count by their examples, and not equally as the recipe's do."""
         return self.fraction < 1 and (self.is_cut or not self.has_microbatches)
 
+    @property
+    def is_doubtful(self) -> bool:
+        """Whether this part may not add up with those of the other sites to the whole batch, by what the site knows."""
+        if not 0 < self.fraction < 1:
+            return False
+        if self.parts in (Parts.WANTED, Parts.UNDIVIDED):
+            return True
+        needs_whole = self.parts.add_up and not self.parts.may_be_apart and self.unit < self.batch
+        return not self.is_whole and (self.parts is Parts.DIFFERENT or (needs_whole and self.batch % self.unit == 0))
+
+    def require_examples(self, least: int) -> None:
+        """Give each site whole microbatches if a batch has several, and otherwise at least that many examples."""
+        self.least = self.unit if least > 1 and 1 < self.unit < self.batch else least
+
     def take(self, counts: Sequence[int], number: int) -> None:
         """Take the part with that `number`, of a batch that is divided into these `counts`."""
         start = sum(counts[:number])
@@ -78,7 +97,11 @@ class BatchShare:
         """Return and forget the `warning`, if the site now cuts a microbatch."""
         warning = self.warning if self.is_cut else ""
         self.warning = "" if warning else self.warning
-        return warning
+        if warning and self.is_exact and self.microbatch < self.unit:
+            raise UsageError(
+                f"This site computes only {self.microbatch:,} of {self.unit:,} examples at once. {warning}"
+            )
+        return warning if self.is_exact or not warning else f"{warning} {_DIFFERS}"
 
     def in_microbatches(self) -> "BatchShare":
         """Return this share, which `is_whole`, with the recipe's microbatches in place of its examples."""
@@ -106,17 +129,23 @@ class BatchShare:
         return examples * self.fraction if self.has_microbatches else len(self.locate(examples))
 
     def locate_with_least(self, examples: int) -> range:
-        """Like `locate`, but give every site `least` examples. If there are too few for that, the parts overlap."""
+        """Like `locate`, but give every site `least` examples. One that `repeats` gets some of another site's."""
         before, sites = self.place
         spare = examples - sites * self.least
-        if spare < 0 or not self.positions:
-            start = max(0, min(before * self.least, examples - self.least))
-            return range(start, min(start + self.least, examples))
+        if self.repeats(examples) or not self.positions:
+            return range(min(self.least, examples))
+        if spare < 0:
+            takers = max(1, examples // self.least)
+            return range(examples * before // takers, examples * (before + 1) // takers)
         full_spare = self.batch - sites * self.least
         if not full_spare:
             return self.locate(examples)
         ends = ((before * self.least, self.positions.start), ((before + 1) * self.least, self.positions.stop))
         return range(*(reserved + spare * (position - reserved) // full_spare for reserved, position in ends))
+
+    def repeats(self, examples: int) -> bool:
+        """Return whether a batch of that many `examples` is too short to have `least` of them for this site."""
+        return self.place[0] >= max(1, examples // self.least)
 
     def select(self, index: Tensor) -> Tensor:
         """Return the site's part of a batch's `index`.

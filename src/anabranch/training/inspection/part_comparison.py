@@ -63,8 +63,8 @@ def compare_minibatches(
         return PartFinding(Parts.EVEN)
     return PartFinding(
         Parts.DIFFERENT,
-        f"{comparison.describe()} The result thus differs from that of one site. Use a loss that is a mean over its "
-        f"examples, or {flag('accumulate')} at least one minibatch for each site, so that they take whole ones.",
+        f"{comparison.describe()} Use a loss that is a mean over its examples, or {flag('accumulate')} at least one "
+        "minibatch for each site, so that they take whole ones.",
     )
 
 

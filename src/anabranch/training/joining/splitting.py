@@ -3,8 +3,11 @@
 from collections.abc import Collection
 from typing import Any
 
+from anabranch.errors import UsageError, flag
+from anabranch.models.batch_statistics import count_least_examples, describe_small_batch
 from anabranch.sites import KEEPS_EXACT, ORDER_SITE, SPLIT_BATCHES, JobDefinition
 from anabranch.strategies.registry.declaration import AUTO, OF_LOCAL_STEPS
+from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.training.config.checks import find_split_conflict
 from anabranch.training.config.kinds import BATCH_OPTIONS, SPLIT_OPTIONS
 from anabranch.training.config.parallel import parse_site_part
@@ -20,6 +23,14 @@ ADDING = "Each site adds a batch of its own to every step"
 def describe_splitting(batch: int) -> str:
     """Return the sentence with which a site says that its job divides a `batch` of that many examples."""
     return f"The sites split each batch of {format_count(batch, 'example')} by their speeds."
+
+
+def divide_for_batch_norm(share: BatchShare, microbatch: int, *, keeps_result: bool) -> None:
+    """Give the parts of a job with that `microbatch` enough examples for batch norm, or raise a `UsageError`."""
+    least = count_least_examples(keeps_result=keeps_result)
+    share.require_examples(max(share.least, min(least, microbatch)))
+    if share.batch < 2 * share.least:
+        raise UsageError(describe_small_batch(share.batch, least, f"turn off {flag('split_batches')}"))
 
 
 def choose_job_options(config: Config) -> dict[str, Any]:

@@ -60,7 +60,7 @@ class LightningSplit:
         self._trainer = trainer
         self._accumulate = trainer.accumulate_grad_batches
         self._source = _find_source(trainer, self._accumulate)
-        self._own = propose_recipe(self._source, trainer.lightning_module, trainer.world_size, self._accumulate)
+        self._own = propose_recipe(self._source, trainer.world_size, self._accumulate)
         self._step = -1
         self._part = StepPart((), 0)
         self._queue = deque[Microbatch]()  # those of the part that have yet to be computed

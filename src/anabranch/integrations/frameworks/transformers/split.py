@@ -60,7 +60,7 @@ class TrainerSplit:
                 f"a share. Start a site for each process, or {describe_unsplit()}."
             )
         accumulate = args.gradient_accumulation_steps if group == 1 else 1
-        self._own = propose_recipe(self._source, trainer.model, args.world_size, accumulate, group)
+        self._own = propose_recipe(self._source, args.world_size, accumulate, group)
         if accumulate > 1 and not self._source.length and not STEPS_AT_END_OF_STREAM and args.process_index == 0:
             notice(
                 f"Alone, transformers {transformers.__version__} takes no step on the short last batch of a stream, "
