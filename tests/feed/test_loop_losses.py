@@ -8,6 +8,7 @@ from site_threads import RelayCoordinator, flatten, make_model, start, wait_unti
 from time_limits import scale_timeout
 from torch import nn
 from torch.nn import functional as F
+from torch.nn.utils import clip_grad_norm_
 from torch.utils.data import DataLoader
 
 import anabranch
@@ -95,7 +96,13 @@ def clip(model, rows, replica, averages=False):
     add_squares(model(X[rows]), rows).backward()
     if averages:
         replica.average_gradients()
-    nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+    clip_grad_norm_(model.parameters(), 0.5)
+
+
+def clamp_late(model, rows, _):
+    F.mse_loss(model(X[rows]), X[rows, :2]).backward()
+    for parameter in model.parameters() if rows[0] >= 32 else ():  # By then, buckets leave early.
+        parameter.grad.clamp_(-0.01, 0.01)
 
 
 def follow_idle_loss(model, rows, _):
@@ -139,6 +146,10 @@ STEPS = {
     "tokens": name_tokens,
     "divided gradients": divide_gradients,
     "clipped mean": lambda *args: clip(*args, averages=True),
+    "clipping": clip,
+    "means and a penalty": lambda model, rows, _: (
+        model(X[rows]).abs().mean() + next(model.parameters()).norm()
+    ).backward(),
 }
 
 
@@ -148,19 +159,6 @@ def test_exact_steps_give_the_weights_of_one_site_without_a_notice(name, train_s
     for site in train_sites(STEPS[name]):
         torch.testing.assert_close(site.weights, train(STEPS[name]).weights, rtol=0, atol=1e-9)
     assert torch.autograd.backward is original
-
-
-@pytest.mark.parametrize(
-    ("step", "meaning"),
-    [
-        (backward(lambda x, rows: F.cross_entropy(x, Y[rows], WEIGHTS, reduction="sum")), "sum"),
-        (scale_in_hook, "sum"),
-        (divide_after_accumulating, "mean"),
-    ],
-)
-def test_sum_that_may_hide_a_division_is_right_here_and_gets_a_notice(step, meaning, train_sites, recwarn):
-    torch.testing.assert_close(train_sites(step)[0].weights, train(step).weights, rtol=0, atol=1e-9)
-    assert any(f"It counts as a {meaning}, but that is not certain" in str(each.message) for each in recwarn)
 
 
 def test_declared_sum_may_be_scaled(train_sites):
@@ -188,15 +186,57 @@ def test_site_whose_graph_shows_nothing_makes_all_count_by_examples(train_sites)
 @pytest.mark.parametrize(
     ("step", "remedy"),
     [
-        (clip, "average_gradients()"),
+        (clamp_late, "average_gradients()"),
         (add_penalty_apart, "take one backward pass"),
         (backward(take_masked_mean), "tokens=n"),
-        (backward(lambda x, rows: (x.log_softmax(1) * X[rows, :2].softmax(1)).sum()), 'loss_reduction="sum"'),
+        (backward(lambda x, rows: add_squares(x, rows) / 8), "loss_reduction"),
+        (backward(lambda x, rows: add_squares(x, rows) + x.abs().sum()), "loss_reduction"),
+        (backward(lambda x, rows: (x.log_softmax(1) * X[rows, :2].softmax(1)).sum()), "loss_reduction"),
+        (backward(lambda x, rows: F.cross_entropy(x, Y[rows], WEIGHTS, reduction="sum")), "loss_reduction"),
+        (backward(lambda x, rows: add_squares(x, rows).sqrt() if rows[0] >= 24 else x.abs().mean()), "loss_reduction"),
+        (scale_in_hook, "loss_reduction"),
+        (divide_after_accumulating, "loss_reduction"),
     ],
 )
-def test_loop_whose_parts_may_not_add_up_learns_the_remedy(step, remedy, train_sites, recwarn):
-    train_sites(step)
+def test_doubt_gives_the_first_site_whole_batches_and_names_the_remedy(step, remedy, train_sites, recwarn):
+    east, west = train_sites(step)
+    for site in (east, west):
+        torch.testing.assert_close(site.weights, train(step).weights, rtol=0, atol=1e-9)
+    assert (east.batch_share, west.batch_share) == (1, 0)
     assert any(remedy in str(each.message) for each in recwarn)
+    assert any("takes whole batches" in str(each.message) for each in recwarn)
+
+
+@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
+def test_doubt_stops_sites_that_cannot_take_a_whole_batch(train_sites):
+    with pytest.raises(UsageError, match=r"stops before that step.*loss_reduction"):
+        train_sites(backward(take_masked_mean), max_share=0.7)
+
+
+@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
+@pytest.mark.parametrize("step", [STEPS["own sum"], backward(take_masked_mean)])
+def test_sum_over_the_sites_counts_each_example_once(step, train_sites, monkeypatch):
+    def train(**options):
+        model = make_model()
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        with anabranch.spread(model, optimizer, **options) as replica:
+            loader = replica.prepare(DataLoader(range(40), 8), keep_order=True)
+            for _ in range(2):
+                total = 0
+                for rows in loader:
+                    total += rows.sum()
+                    step(model, rows, replica)
+                    optimizer.step()
+            return replica.sum(total)
+
+    monkeypatch.setitem(globals(), "train", train)
+    assert train_sites() == [sum(range(40))] * 2
+
+
+@pytest.mark.parametrize(("options", "least"), [({}, 16), (LOCAL, 8)])
+def test_batch_norm_in_training_mode_needs_enough_examples(options, least, train_sites):
+    with pytest.raises(UsageError, match=f"batch norm needs at least {least} .*Accumulate"):
+        train_sites(STEPS["own sum"], build=lambda: nn.BatchNorm1d(6).double(), **options)
 
 
 def test_accelerate_adds_the_sums_of_its_accumulated_batches(train_sites, monkeypatch):
@@ -275,7 +315,8 @@ def test_sites_with_different_data_count_by_its_size_unless_their_job_began_othe
     if is_stored:  # The recipe of such a job lacks the bit.
         replace = split_feed.Recipe._replace
         monkeypatch.setattr(split_feed.Recipe, "_replace", lambda x, **y: lose_bit(replace(x, **y)))
-    east, _ = train_sites(step, build=build, strategy=strategy, rows=range(8), west={"rows": range(100, 124)})
+    data = {"rows": range(8), "west": {"rows": range(100, 124)}}
+    east, _ = train_sites(step, build=build, strategy=strategy, loss_reduction="mean", **data)
     assert east.weights[1] == pytest.approx(-0.05 * east.steps * (3 / 8 if is_stored else 24 / 32))
 
 

@@ -42,7 +42,6 @@ ROWS = torch.randn(120, 8, dtype=torch.float64, generator=torch.Generator().manu
 BATCH = 12
 NAMES = ("east", "west", "north")
 EXACT = "allreduce"
-READABLE = LOSSES.keys() - {"sum of the means of rows", "sum with divided class weights", "masked mean"}
 OPTIMIZERS = {
     "adamw": lambda parameters: torch.optim.AdamW(parameters, 0.01),
     "sgd": lambda parameters: torch.optim.SGD(parameters, 0.05, momentum=0.9),
@@ -241,7 +240,7 @@ def check_seed(seed, folder):
 
 
 def check_loss(seed, folder, *, is_checked):
-    """Assert that the sites get the plain loop's weights. Unless they are checked, a notice may replace that."""
+    """Assert that the sites get the plain loop's weights. Only unchecked ones may fall back to whole batches."""
     loop = draw_steady_loop(seed)
     known = repeat(Measurements())
     if is_checked:
@@ -255,11 +254,9 @@ def check_loss(seed, folder, *, is_checked):
         warnings.simplefilter("always", Notice)
         scripts = run_job(loop, folder)
     check_alike(scripts)
-    is_reported = any("loss_reduction" in str(each.message) for each in notices)
     assert not (is_checked and notices), [str(each.message) for each in notices]
-    if is_checked or not is_reported or loop.loss in READABLE:
-        plain = Script(loop, "plain").run()
-        torch.testing.assert_close(flatten(scripts[0].model), flatten(plain.model), rtol=0, atol=1e-9)
+    plain = Script(loop, "plain").run()
+    torch.testing.assert_close(flatten(scripts[0].model), flatten(plain.model), rtol=0, atol=1e-9)
 
 
 def check_both_ways(seed, folder):

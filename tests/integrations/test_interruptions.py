@@ -83,7 +83,7 @@ def test_random_loop_ends_alike_at_all_sites(seed, tmp_path):
     "is_checked", [False, pytest.param(True, marks=[pytest.mark.processes, pytest.mark.full_only])]
 )
 @pytest.mark.parametrize("seed", range(len(random_loops.LOSSES)))
-def test_loss_is_right_if_checked_and_otherwise_right_or_reported(seed, is_checked, tmp_path):
+def test_loss_gives_the_weights_of_the_plain_loop(seed, is_checked, tmp_path):
     random_loops.check_loss(seed, tmp_path, is_checked=is_checked)
 
 

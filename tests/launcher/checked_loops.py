@@ -28,11 +28,11 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 critic_optimizer = torch.optim.SGD(critic.parameters(), lr=1.0)
 scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps=12 if recipe == "counted-steps" else 200)
 scaler = torch.amp.GradScaler("cpu", init_scale=2.0**20, enabled=recipe == "scaler")
-if recipe.isdecimal():  # the number of batches
-    rows = torch.arange(16 * int(recipe)) % len(inputs)
+if recipe.isdecimal() or recipe == "batch-norm":  # the number of batches
+    rows = torch.arange(16 * int(recipe if recipe.isdecimal() else 24)) % len(inputs)
     inputs, labels = inputs[rows], labels[rows]
 workers = {"num_workers": 1, "multiprocessing_context": "fork"} if recipe == "workers" else {}  # It has no main guard.
-loader = DataLoader(TensorDataset(inputs, labels), 16, shuffle=True, **workers)
+loader = DataLoader(TensorDataset(inputs, labels), 32 if recipe == "batch-norm" else 16, shuffle=True, **workers)
 if recipe == "gan":
     replica = anabranch.spread(nn.ModuleList([model, critic]), [optimizer, critic_optimizer])
 elif recipe == "counted-steps":

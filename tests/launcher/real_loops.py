@@ -127,6 +127,7 @@ LOADERS = {
     "homemade": Homemade,
     "ready": lambda: DataLoader(make_ready(), batch_size=None, shuffle=True),
     "list": make_ready,
+    "unwrapped": lambda: DataLoader(make_ready(), 1, shuffle=True, collate_fn=lambda items: items[0]),
     "unseeded": Unseeded,
     "single": lambda: DataLoader(DATA, 1, shuffle=True),
     "wrapped_single": lambda: Wrapper(DataLoader(DATA, 1, shuffle=True)),
@@ -155,6 +156,9 @@ def train(name, is_site):
         next(iter(loader))
     result = {"norms": [], "examples": 0, "length": len(loader) if kind != "stream" else 0}
     for epoch in range(int(os.environ.get("EPOCHS", "3"))):
+        if "grows" in habits and epoch:
+            loader = DataLoader(DATA, 8 * 2**epoch, shuffle=True)
+            loader = replica.prepare(loader) if is_site else loader
         if kind == "distributed":
             loader.sampler.set_epoch(epoch + 1)
         if kind == "wrapper" and epoch == 2:

@@ -54,7 +54,8 @@ def train_lightning(habits):
 
         def train_dataloader(self):
             rows = range(16 * (self.current_epoch % 3 + 1)) if "reloads" in habits else range(48)
-            loader = DataLoader(Subset(data, rows), 8, shuffle=True, num_workers=int("workers" in habits))
+            size = 4 * 2 ** min(self.current_epoch, 2) if "grows" in habits else 8
+            loader = DataLoader(Subset(data, rows), size, shuffle=True, num_workers=int("workers" in habits))
             return Wrapper(loader) if "wrapped" in habits else loader
 
         def on_train_epoch_start(self):
@@ -74,7 +75,7 @@ def train_lightning(habits):
     module = Module()
     trainer = lightning.Trainer(
         max_epochs=EPOCHS,
-        reload_dataloaders_every_n_epochs=int("reloads" in habits),
+        reload_dataloaders_every_n_epochs=int("reloads" in habits or "grows" in habits),
         accumulate_grad_batches=2 if "accumulates" in habits else 1,
         **dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False),
     )

@@ -63,7 +63,8 @@ def test_sound_recipe_passes_and_leaves_no_file(recipe, check):
     assert not report.is_reshuffled
     assert report.has_batch_norm == (recipe == "batch-norm")
     assert [each.machines for each in report.shares] == [1, 2, 4]
-    assert report.shares[-1].sites == (2 if recipe in ("transformers negatives 2", "transformers rewritten 2") else 4)
+    has_two_parts = recipe in ("batch-norm", "transformers negatives 2", "transformers rewritten 2")
+    assert report.shares[-1].sites == (2 if has_two_parts else 4)
 
 
 @pytest.mark.parametrize("batches", [14, 35, 36])
@@ -192,7 +193,7 @@ def test_loop_with_an_unknown_optimizer_does_not_pass(check):
     )
     report = check(PYTHON, "-c", script)
     assert report.verdict == "unchecked"
-    assert "Another optimizer (SGD)" in report.cause
+    assert "Another optimizer (SGD)" in report.refusal
 
 
 def test_host_stops_with_a_finding_unless_it_is_told_to_go_on(start):

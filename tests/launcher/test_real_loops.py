@@ -44,9 +44,9 @@ def list_unequal(alone, sites, key="weights", tolerance=1e-9):
 @pytest.mark.parametrize(
     "names",
     [
-        "shuffled generator weighted subset distributed shuffled+peeks shuffled+pairs",
+        "shuffled generator weighted subset distributed shuffled+peeks shuffled+pairs shuffled+grows",
         pytest.param("buckets stream workers", marks=pytest.mark.full_only),
-        "wrapper prefetcher subclass homemade ready list",
+        "wrapper prefetcher subclass homemade ready list unwrapped",
     ],
 )
 def test_job_has_the_order_and_the_weights_of_the_plain_script(start, names):
@@ -88,10 +88,10 @@ def test_unchecked_loop_that_counts_the_batches_of_accelerate_is_stopped(start):
 def test_loop_clips_the_mean_after_its_last_pass_and_its_own_gradients_before(start):
     names = ["shuffled+clips", "generator+clips+accumulates", "generator+clips_each+accumulates"]
     alone, sites, output = run_both(start, (*UNCHECKED, *TWO_SITES), "real_loops.py", names)
-    assert set(list_unequal(alone, sites)) == {names[2]}
+    assert list_unequal(alone, sites) == []
     assert list_unequal(alone, sites, "norms") == []
-    assert sites[0][names[2]]["weights"] == sites[1][names[2]]["weights"]
-    assert output.count("note:") == output.count("clips before the last backward pass") == 1
+    assert output.count("note:") == 2
+    assert output.count("clips before the last backward pass") == output.count("takes whole batches") == 1
 
 
 @pytest.mark.full_only
@@ -117,7 +117,7 @@ def test_late_site_and_resume_keep_the_order(start, name):
 @pytest.mark.parametrize(
     "names",
     [
-        "lightning lightning+workers lightning+wrapped lightning+reloads lightning+ends lightning+ends+accumulates",
+        "lightning lightning+grows lightning+workers lightning+wrapped lightning+reloads lightning+ends lightning+ends+accumulates",
         "trainer+ends trainer+by_length grpo+dapo grpo+grpo grpo+dapo+accumulates",
     ],
 )
@@ -128,7 +128,7 @@ def test_trainers_keep_their_own_course(start, names):
 
 
 @pytest.mark.full_only
-@pytest.mark.parametrize("name", ["lightning+reloads", "lightning+ends", "trainer+ends"])
+@pytest.mark.parametrize("name", ["lightning+reloads", "lightning+grows", "lightning+ends", "trainer+ends"])
 def test_late_trainer_finds_its_place_after_unusual_epochs(start, name):
     command = ("--", PYTHON, "real_trainers.py", name)
     epochs = {"EPOCHS": "100"}
