@@ -117,7 +117,8 @@ def test_late_site_and_resume_keep_the_order(start, name):
 @pytest.mark.parametrize(
     "names",
     [
-        "lightning lightning+grows lightning+workers lightning+wrapped lightning+reloads lightning+ends lightning+ends+accumulates",
+        "lightning lightning+workers lightning+wrapped lightning+reloads lightning+ends lightning+ends+accumulates",
+        "lightning+grows lightning+grows+accumulates",
         "trainer+ends trainer+by_length grpo+dapo grpo+grpo grpo+dapo+accumulates",
     ],
 )
