@@ -152,7 +152,7 @@ def swap_two_rows(loop):
 
 
 def clip_own_part(loop):
-    nn.utils.clip_grad_norm_(loop.model.parameters(), 1e-3)
+    nn.utils.clip_grads_with_norm_(loop.model.parameters(), 1e-3, torch.tensor(1.0))
 
 
 def use_unused_layer(loop):
@@ -194,11 +194,13 @@ def test_result_has_the_bits_of_a_mean_at_the_step(
     relay, tmp_path, monkeypatch, rounds, sites, strategy, options, expected
 ):
     monkeypatch.setattr(checksums, "_LEAST_FOR_KERNEL", 1 if "int8" in strategy else 1 << 30)
-    early = finish(start_all(relay, [Loop(**options) for _ in range(sites)], strategy))
+    # A changed part of a split batch would raise a doubt.
+    job = {"split_batches": options.get("after_backward", name_tokens) is name_tokens}
+    early = finish(start_all(relay, [Loop(**options) for _ in range(sites)], strategy, **job))
     assert rounds.pop("0") == expected
     monkeypatch.setattr(exact, "can_send_early", lambda *_: False)
     other = RelayCoordinator(tmp_path)
-    late = finish(start_all(other, [Loop(**options) for _ in range(sites)], strategy))
+    late = finish(start_all(other, [Loop(**options) for _ in range(sites)], strategy, **job))
     other.stop()
     assert "E" not in rounds["0"]
     assert torch.equal(early, late)

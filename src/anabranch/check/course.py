@@ -188,6 +188,8 @@ class Course:
             if times_steps and self._count_compared() >= _LEAST_COMPARED and not self._timer.rounds:
                 yield from self._time_round()
             yield from self._compare(step, number)
+            if not number:  # A short loop should first give a verdict, and no step has moved the weights yet.
+                yield from self._measure_rounding()
         if not self.has_verdict:
             self.give_up("No batch had a finite gradient that could be repeated.", "Make sure that it trains alone.")
         self._is_complete = True
@@ -264,7 +266,6 @@ class Course:
         gradient = sketch(outcome.sample * self.divisor) if outcome.sample.isfinite().all() else []
         tolerance = self.sampler.find_limit(0.0)
         generator = [*_describe_generator(self.sampler.device), tolerance, self.has_shrunk]
-        rounding = yield from self._measure_change(gradient, request._replace(nudge=self.sampler.rounding))
         self.fingerprint = replace(
             data,
             weights=sketch(self.sampler.sample_weights().nan_to_num()),
@@ -272,16 +273,23 @@ class Course:
             loss=outcome.loss * self.divisor if gradient and outcome.loss and not outcome.has_scaler else None,
             tolerance=tolerance,
             generator=str(generator) if Draws.ANY in outcome.draws else "",
-            rounding=rounding,
         )
         if self._hosted.check == "fingerprint":
-            noise = yield from self._measure_change(gradient, request)
-            end_check(CheckReport("unchecked", fingerprint=replace(self.fingerprint, noise=noise).text))
+            self.fingerprint = replace(self.fingerprint, noise=(yield from self._measure_change(0.0)))
+            yield from self._measure_rounding()
+            end_check(CheckReport("unchecked", fingerprint=self.fingerprint.text))
 
-    def _measure_change(self, gradient: Sequence[float], request: Request) -> Steps[float]:
-        """Return the distance between the sketch of the first `gradient` and that of a step with this `request`."""
-        sample = (yield from self._take_step([self._share.batch], 0, request)).sample.nan_to_num(0.0, 0.0, 0.0)
-        return measure_change(gradient, sketch(sample * self.divisor)) if gradient else 0.0
+    def _measure_rounding(self) -> Steps[None]:
+        if self.fingerprint:
+            rounding = yield from self._measure_change(self.sampler.rounding)
+            self.fingerprint = replace(self.fingerprint, rounding=rounding)
+
+    def _measure_change(self, nudge: float) -> Steps[float]:
+        """Return the distance of the fingerprint's gradient from that of another such step, with that `nudge`."""
+        gradient = self.fingerprint.gradient if self.fingerprint else ()
+        outcome = yield from self._take_step([self._share.batch], 0, Request(0, is_compared=True, nudge=nudge))
+        is_finite = bool(gradient and outcome.sample.isfinite().all())
+        return measure_change(gradient, sketch(outcome.sample * self.divisor)) if is_finite else 0.0
 
     def _time_round(self) -> Steps[None]:
         self._doing = f"timing the steps, round {self._timer.rounds + 1}"

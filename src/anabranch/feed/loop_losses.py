@@ -10,6 +10,7 @@ The gradient of a sum is first multiplied by 16/6, so that the sites' gradients 
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -48,6 +49,7 @@ class LoopLosses:
         has_several: Whether the first site has several processes.
         is_one_process: Whether this site has one.
         has_one_optimizer: Whether the loop has one.
+        scaler: Its `GradScaler`, once that has stepped.
         counted_as: The ways in which the steps so far have counted. `Parts.MEAN` is for those that look like sums.
     """
 
@@ -73,6 +75,7 @@ class LoopLosses:
         self.has_several = False
         self.is_one_process = True
         self.has_one_optimizer = True
+        self.scaler: Any = None
         self.counted_as = set[Parts]()
         self._begin_step()
 
@@ -257,6 +260,8 @@ class LoopLosses:
         if not (before and math.isfinite(before + now)):
             return None
         is_same = any(math.isclose(now, x, rel_tol=_ROUNDING) for x in (before, before / scale))
+        if not is_same and self.scaler and self.scaler.is_enabled():  # The graph shows only a power of two.
+            is_same = math.isclose(now * self.scaler.get_scale(), before, rel_tol=_ROUNDING)
         return 1.0 if is_same else now * scale / before
 
     @torch.no_grad()

@@ -550,6 +550,11 @@ class SplitFeed(Feed):
         elif self._microbatches and 0 < self.share.fraction < 1:
             self._doubt(CLIPPING)
 
+    def note_scaler(self, scaler: Any) -> None:
+        """Note that this `GradScaler` is about to begin the loop's step."""
+        if self._losses:
+            self._losses.scaler = scaler
+
     def note_clipping(self, *, is_early: bool, needs_scaler: bool) -> None:
         """Note that the loop clips, if `is_early` before its last backward pass, and that this `needs_scaler`."""
         if is_early and 0 < self.share.fraction < 1:

@@ -481,6 +481,8 @@ class Runner:
         with self._setup.guard():
             if self._early:
                 self._early.scaler = step.scaler
+            if self._setup.split:
+                self._setup.split.note_scaler(step.scaler)
             overflow = step.unscale()
             is_exact = self.is_exact
             if self.stepper and is_exact:  # One round has the gradients of all optimizers.
