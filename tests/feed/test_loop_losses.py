@@ -241,6 +241,9 @@ def test_batch_norm_in_training_mode_needs_enough_examples(options, least, train
 
 def test_accelerate_adds_the_sums_of_its_accumulated_batches(train_sites, monkeypatch):
     from accelerate import Accelerator
+    from accelerate.state import GradientState
+
+    monkeypatch.setattr(GradientState, "_shared_state", {})  # The accumulation would reach later tests.
 
     def train(**options):
         model = make_model()
