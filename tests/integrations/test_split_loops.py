@@ -300,7 +300,9 @@ def test_batches_that_cannot_be_divided_are_refused_before_training(options, mes
 
 
 @pytest.mark.parametrize(
-    ("examples", "message"), [(1, "each has one example"), (3, "batch norm needs at least 8")], ids=["plain", "batch norm"]
+    ("examples", "message"),
+    [(1, "each has one example"), (3, "batch norm needs at least 8")],
+    ids=["plain", "batch norm"],
 )
 def test_small_batches_are_refused_before_any_update_unless_accelerate_accumulates_them(examples, message):
     model = nn.Sequential(nn.BatchNorm1d(6), make_model()) if examples > 1 else make_model()

@@ -175,6 +175,8 @@ def train(name, is_site):
                     accelerator.backward(loss)
                     if accelerator.sync_gradients and "clips" in habits:
                         result["norms"].append(accelerator.clip_grad_norm_(model.parameters(), 0.3).item())
+                    if accelerator.sync_gradients and "clamps" in habits:
+                        model.weight.grad.clamp_(-0.1, 0.1)
                     optimizer.step()
                     optimizer.zero_grad()
                 continue

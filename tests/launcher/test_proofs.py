@@ -59,9 +59,9 @@ def test_rounding_of_a_deep_network_is_measured_in_the_check_and_in_the_fingerpr
     report = check("deep")
     assert (report.verdict, report.difference > 0.1, report.has_noise) == ("same", True, False), report
     host = Fingerprint.parse(report.fingerprint)
-    assert host.rounding > 0.25
-    half = len(host.gradient) // 2
-    turned = replace(host, gradient=[*host.gradient[:half], *reversed(host.gradient[half:])], rounding=0.0)
-    assert not compare_fingerprints(host, turned).differences
-    for other in (replace(host, gradient=[x / 2 for x in host.gradient]), replace(host, loss=1.2 * host.loss)):
-        assert compare_fingerprints(host, other).differences
+    assert host.rounding > 0.03
+    coarse = replace(host, gradient=host.gradient[::-1], rounding=0.4)
+    assert not compare_fingerprints(host, coarse).differences
+    halved = [x / 2 for x in host.gradient]
+    for changes in ({"rounding": 0.2}, {"gradient": halved}, {"loss": 1.2 * host.loss}):
+        assert compare_fingerprints(host, replace(coarse, **changes)).differences

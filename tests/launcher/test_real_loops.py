@@ -73,6 +73,13 @@ def test_accelerate_gets_whole_microbatches_and_clips_the_mean(start):
 
 
 @pytest.mark.full_only
+def test_accelerate_loop_that_changes_its_gradients_takes_whole_batches(start):
+    alone, sites, output = run_both(start, (*UNCHECKED, *TWO_SITES), "real_loops.py", ["generator+accelerate+clamps"])
+    assert list_unequal(alone, sites) == []
+    assert "takes whole batches" in output
+
+
+@pytest.mark.full_only
 def test_check_finds_a_loop_that_counts_the_batches_of_accelerate_and_the_job_cuts_each(start):
     alone, sites, output = run_both(start, (*LOOPBACK, *TWO_SITES), "real_loops.py", ["generator+accelerate+counts"])
     assert list_unequal(alone, sites) == []

@@ -81,7 +81,7 @@ def clip_the_mean(loop, step):
 
 def clip_locally(loop, step):
     loop.loss().backward()
-    nn.utils.clip_grad_norm_(loop.dense, 0.01 if step > 2 else 1e9)
+    nn.utils.clip_grads_with_norm_(loop.dense, 0.01 if step > 2 else 1e9, torch.tensor(1.0))
 
 
 def edit_through_data(loop, step):

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from anabranch.sites import Arrival, divide_batch, divide_equally, locate_share, plan_division
+from anabranch.sites import Arrival, Division, divide_batch, divide_equally, locate_share, plan_division
 from anabranch.utils.shares import Parts
 
 
@@ -89,13 +89,13 @@ def plan(counts, seconds, parts=Parts.EVEN, microbatch=4):
 
 def test_whole_microbatches_stay_unless_finer_shares_clearly_shorten_the_step():
     equal = {"a": 16, "b": 16}
-    assert plan(equal, {"a": 1.0, "b": 1.2}) == (equal, Parts.EVEN, False)
-    assert plan(equal, {"a": 1.0, "b": 3.0}) == ({"a": 24, "b": 8}, Parts.EVEN, False)
-    assert plan(equal, {"a": 1.0, "b": 3.0}, microbatch=16) == ({"a": 24, "b": 8}, Parts.EVEN, True)
+    assert plan(equal, {"a": 1.0, "b": 1.2}) == Division(equal, Parts.EVEN, False)
+    assert plan(equal, {"a": 1.0, "b": 3.0}) == Division({"a": 24, "b": 8}, Parts.EVEN, False)
+    assert plan(equal, {"a": 1.0, "b": 3.0}, microbatch=16) == Division({"a": 24, "b": 8}, Parts.EVEN, True)
     assert plan({"a": 17, "b": 15}, {"a": 1.06, "b": 0.94}).counts == equal
 
 
 @pytest.mark.parametrize("parts", [Parts.UNKNOWN, Parts.WEIGHTED, Parts.DIFFERENT])
 def test_parts_that_are_not_known_to_add_up_apart_keep_whole_microbatches_at_any_cost(parts):
     division = plan({"a": 11, "b": 11, "c": 10}, {"a": 1.0, "b": 1.0, "c": 1.0}, parts, microbatch=16)
-    assert division == ({"a": 16, "b": 16, "c": 0}, parts, True)
+    assert division == Division({"a": 16, "b": 16, "c": 0}, parts, True)

@@ -1,10 +1,13 @@
 """The numbers that a user's running loop holds in its variables, and in their attributes, items and tensors."""
 
 import linecache
+import math
 import sys
 import sysconfig
 import traceback
+from collections import OrderedDict
 from collections.abc import Callable, MutableMapping
+from contextlib import suppress
 from functools import partial
 from numbers import Integral, Real
 from pathlib import Path
@@ -35,9 +38,7 @@ class Variable(NamedTuple):
     @property
     def total(self) -> float:
         """The sum of its numbers."""
-        if isinstance(self.value, Tensor):
-            return float(self.value.detach().sum(dtype=torch.float32 if self.value.is_mps else torch.float64))
-        return sum(map(_read_number, self.value)) if isinstance(self.value, list) else float(np.sum(self.value).real)
+        return sum(map(_read_number, self.value if isinstance(self.value, list) else [self.value]))
 
     def fill(self, number: float) -> None:
         """Give each of its numbers that value, in a type that can hold it."""
@@ -85,7 +86,7 @@ class _Walk:
                     self._visit_inner(value, name, depth + 1)
 
     def _visit_inner(self, value: object, name: str, depth: int) -> None:
-        if issubclass(type(value), dict):
+        if getattr(type(value), "items", None) in (dict.items, OrderedDict.items):  # Another may load its items.
             self.visit_items(value, f"{name}[{{}}]", depth)  # type: ignore[arg-type]
         elif _may_keep_metrics(value):
             self.visit_items(vars(value), f"{name}.{{}}", depth)
@@ -111,7 +112,9 @@ def _holds_numbers(value: Any) -> bool:
 def _is_number(value: Any) -> bool:
     if _is_plain_tensor(value):
         return bool(value.numel() == 1)
-    return issubclass(type(value), float | np.number) or (type(value) is int and abs(value) < sys.float_info.max)
+    if issubclass(type(value), np.generic):
+        return value.dtype.kind in "iuf"
+    return type(value) is float or (type(value) is int and abs(value) < sys.float_info.max)
 
 
 def _is_plain_tensor(value: Any) -> bool:
@@ -121,7 +124,11 @@ def _is_plain_tensor(value: Any) -> bool:
 
 
 def _read_number(value: Any) -> float:
-    return float(value.detach() if isinstance(value, Tensor) else value.real)
+    if not isinstance(value, Tensor):
+        return float(value.sum() if isinstance(value, np.ndarray) else value)
+    with suppress(RuntimeError):  # A CUDA graph may have reused its memory.
+        return float(value.detach().sum(dtype=torch.float32 if value.is_mps else torch.float64))
+    return math.nan
 
 
 def _fill(value: Any, number: float) -> Any:

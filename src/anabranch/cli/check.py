@@ -28,8 +28,8 @@ from anabranch.utils.output import get_terminal_width, print_lines
 
 DESCRIPTION = """\
 COMMAND may be any that `anabranch host` takes. Its own loop computes a few batches whole and in parts, and is ended
-before it saves anything. The exit code is 1 if the result would differ or a job would be refused, and that
-of COMMAND if it fails.
+before it saves anything. The exit code is 1 if `anabranch host` would not begin the job, and that of COMMAND
+if it fails.
 """
 
 _HINTS = dict.fromkeys(("--ping", "--rtt"), "Pass half of the ping to --latency, such as 20ms for a ping of 40 ms.")

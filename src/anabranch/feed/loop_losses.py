@@ -49,7 +49,6 @@ class LoopLosses:
         has_several: Whether the first site has several processes.
         is_one_process: Whether this site has one.
         has_one_optimizer: Whether the loop has one.
-        scaler: Its `GradScaler`, once that has stepped.
         counted_as: The ways in which the steps so far have counted. `Parts.MEAN` is for those that look like sums.
     """
 
@@ -75,7 +74,6 @@ class LoopLosses:
         self.has_several = False
         self.is_one_process = True
         self.has_one_optimizer = True
-        self.scaler: Any = None
         self.counted_as = set[Parts]()
         self._begin_step()
 
@@ -252,23 +250,28 @@ class LoopLosses:
 
     def _measure_change(self) -> float | None:
         """Return the factor on the gradients' norm since the last backward pass, apart from a `GradScaler`'s."""
-        if self._norm is None or (norm := measure_gradients(self._parameters)) is None:
+        if self._norm is None:
             return None
-        before = float(self._norm)
-        now = float(norm)
-        scale = self._readings[-1].reduction.scale
-        if not (before and math.isfinite(before + now)):
-            return None
-        is_same = any(math.isclose(now, x, rel_tol=_ROUNDING) for x in (before, before / scale))
-        if not is_same and self.scaler and self.scaler.is_enabled():  # The graph shows only a power of two.
-            is_same = math.isclose(now * self.scaler.get_scale(), before, rel_tol=_ROUNDING)
-        return 1.0 if is_same else now * scale / before
+        return measure_change(self._parameters, self._norm, self._weights.scaler, self._readings[-1].reduction.scale)
 
     @torch.no_grad()
     def _multiply(self, factor: float) -> None:
         for parameter in self._parameters:
             if parameter.grad is not None and factor != 1:
                 parameter.grad.mul_(factor)
+
+
+def measure_change(parameters: Sequence[Tensor], earlier: Tensor, scaler: Any, scale: float = 1.0) -> float | None:
+    """Return the factor on the norm of the gradients of `parameters` since it was the `earlier` one, if that is known.
+
+    It leaves out the factor of a `scaler`, or the `scale` that the loss has shown.
+    """
+    before = float(earlier)
+    now = float(norm) if (norm := measure_gradients(parameters)) is not None else math.nan
+    if not (before and math.isfinite(before + now)):
+        return None
+    scales = (1.0, scale, scaler.get_scale() if scaler else 1.0)
+    return 1.0 if any(math.isclose(now * x, before, rel_tol=_ROUNDING) for x in scales) else now * scale / before
 
 
 @torch.no_grad()

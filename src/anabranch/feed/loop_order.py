@@ -8,11 +8,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from torch import Tensor
+
 from anabranch.errors import UsageError
 from anabranch.feed import loaders
 from anabranch.feed.base import Order, StepBatches
 from anabranch.feed.cutting import StepPart
 from anabranch.feed.loaders import END_OF_DATA
+from anabranch.feed.loop_losses import measure_change, measure_gradients
 from anabranch.feed.part_loader import PartLoader
 from anabranch.feed.reduction import read_reduction
 from anabranch.feed.weighing import PartWeights
@@ -29,6 +32,7 @@ class LoopMicrobatches:
 
     Attributes:
         is_proven: Whether the loop has taken a step on fewer microbatches than it would alone.
+        measures_change: Whether `has_changed_gradients` is needed, because no check has seen the loop.
     """
 
     def __init__(self, weights: PartWeights, accumulate: int, origins: int, on_fault: Callable[[str], None]) -> None:
@@ -39,7 +43,9 @@ class LoopMicrobatches:
         self._is_partial = False  # whether the loop gets fewer in this step than alone
         self._unused = 0  # the microbatches since the last backward pass
         self._has_gradient = False
+        self._norm: Tensor | None = None  # of the gradients after the step's last backward pass
         self.is_proven = False
+        self.measures_change = False
 
     def iter_part(self, loader: Any, part: StepPart) -> Iterator[Any]:
         """Yield the microbatches of `part`, which comes from `loader`."""
@@ -71,6 +77,15 @@ class LoopMicrobatches:
             is_divided = shown.divisors[:1] == (self._accumulate,)
             self._weights.read(shown._replace(divisors=shown.divisors[1:]) if is_divided else shown)
         yield
+        if self.measures_change and self._is_partial and self._weights.is_last_microbatch:
+            self._norm = measure_gradients(self._weights.parameters)
+
+    def has_changed_gradients(self) -> bool:
+        """Return whether the loop has changed the gradients of its part since its last backward pass."""
+        norm = self._norm
+        self._norm = None
+        weights = self._weights
+        return norm is not None and measure_change(weights.parameters, norm, weights.scaler) not in (None, 1)
 
     def begin_step(self) -> None:
         """Note that the loop's gradients are complete."""

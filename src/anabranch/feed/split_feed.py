@@ -523,6 +523,8 @@ class SplitFeed(Feed):
                 "call any load_state_dict before prepare or batches."
             )
         if self._microbatches:
+            if self._microbatches.has_changed_gradients():
+                self.note_change()
             self._microbatches.begin_step()
             is_uneven = self.share.parts is Parts.EVEN and self.weights.is_uneven
             self.share.parts = Parts.WEIGHTED if is_uneven else self.share.parts
@@ -549,11 +551,6 @@ class SplitFeed(Feed):
             self._losses.note_change()
         elif self._microbatches and 0 < self.share.fraction < 1:
             self._doubt(CLIPPING)
-
-    def note_scaler(self, scaler: Any) -> None:
-        """Note that this `GradScaler` is about to begin the loop's step."""
-        if self._losses:
-            self._losses.scaler = scaler
 
     def note_clipping(self, *, is_early: bool, needs_scaler: bool) -> None:
         """Note that the loop clips, if `is_early` before its last backward pass, and that this `needs_scaler`."""
@@ -719,6 +716,8 @@ class SplitFeed(Feed):
             self._pass_examples.clear()
         is_counted = not self._sites or self._sites.steps.has_examples
         self._pass_examples[is_counted] += sum(each.examples for each in part.microbatches)
+        if self._microbatches:
+            self._microbatches.measures_change = self.share.is_exact and not self.measured.known.is_checked
         if self._losses:
             self._losses.reader.needs_proof = self.share.is_exact
             self.begin_microbatch(part.microbatches[0])

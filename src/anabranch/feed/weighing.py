@@ -21,7 +21,7 @@ import math
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -122,14 +122,17 @@ class PartWeights:
         has_sum: Whether a loss has been seen to be a sum.
         has_unread: Whether one has shown no denominator.
         weights: The final weight of each of this process's microbatches in the present part.
+        parameters: The trained ones.
+        scaler: The `GradScaler` of a user's own loop, once that has stepped.
         on_microbatch: Function that gets each of those before its forward pass.
     """
 
     def __init__(self, module: nn.Module, processes: SiteProcesses, undo: ExitStack) -> None:
-        self._parameters = [p for p in module.parameters() if p.requires_grad]
+        self.parameters = [p for p in module.parameters() if p.requires_grad]
         self._processes = processes
         self._gradient_weight = GradientWeight(module, undo)
         self._density: float | None = None
+        self.scaler: Any = None
         self.rule = Parts.UNKNOWN
         self.is_uneven = False
         self.has_sum = False
@@ -252,8 +255,8 @@ class PartWeights:
     def _keep_open(self, origin: _Origin) -> None:
         """Note that the present gradient is preliminary. It must then stay apart from those of earlier microbatches."""
         if self._open is None and self.is_uneven and len(self.weights) > 1:
-            self._earlier = [parameter.grad for parameter in self._parameters]
-            for parameter in self._parameters:
+            self._earlier = [parameter.grad for parameter in self.parameters]
+            for parameter in self.parameters:
                 parameter.grad = None
         self._open = origin
         origin.own.append(len(self.weights) - 1)
@@ -274,9 +277,9 @@ class PartWeights:
 
     @torch.no_grad()
     def _correct_gradients(self, factor: float) -> None:
-        gradients = self._earlier or [None] * len(self._parameters)
+        gradients = self._earlier or [None] * len(self.parameters)
         self._earlier = None
-        for parameter, earlier in zip(self._parameters, gradients, strict=True):
+        for parameter, earlier in zip(self.parameters, gradients, strict=True):
             if parameter.grad is not None and factor != 1:
                 parameter.grad.mul_(factor)
             if earlier is not None:

@@ -482,7 +482,7 @@ class Runner:
             if self._early:
                 self._early.scaler = step.scaler
             if self._setup.split:
-                self._setup.split.note_scaler(step.scaler)
+                self._setup.split.weights.scaler = step.scaler
             overflow = step.unscale()
             is_exact = self.is_exact
             if self.stepper and is_exact:  # One round has the gradients of all optimizers.

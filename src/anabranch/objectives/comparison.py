@@ -27,6 +27,7 @@ _ENOUGH_SECONDS = 1.0
 _MAX_VALUES = 1 << 20
 _TOLERANCE = 0.003
 _HALF_TOLERANCE = 0.1  # Other shapes round differently in each layer.
+_FLOAT32_ROUNDING = 3e-6  # of a sum of many products
 _NOISE_FACTOR = 3
 USUAL_WEIGHT = 0.02
 """The size that stands for that of weights which are all zero."""
@@ -137,12 +138,17 @@ def compare_parts[B](
 
 @torch.no_grad()
 def nudge_weights(weights: Sequence[Tensor], size: float) -> None:
-    """Move each of the `weights` up or down by `size` times their root mean square. The caller must restore them."""
+    """Change the `weights` by that relative `size`, as rounding errors would. The caller must restore them.
+
+    In a type that is too coarse for that, a few of them move by its smallest step.
+    """
     generator = torch.Generator().manual_seed(0)
     for weight in map(to_local, weights):
-        usual = float(weight.norm()) / math.sqrt(weight.numel() or 1) or USUAL_WEIGHT
-        signs = torch.randint(2, weight.shape, generator=generator, dtype=torch.int8, device="cpu")
-        weight.add_(signs.to(weight.device) * 2 - 1, alpha=size * usual)
+        step = max(size, torch.finfo(weight.dtype).eps)
+        choices = min(round(2 * (step / size) ** 2), torch.iinfo(torch.int16).max)
+        draws = torch.randint(choices, weight.shape, generator=generator, dtype=torch.int16, device="cpu")
+        signs = ((draws == 0).to(torch.int8) - (draws == 1).to(torch.int8)).to(weight.device)
+        weight.add_(signs * (weight if weight.any() else USUAL_WEIGHT), alpha=step)
 
 
 def measure_distance(gradients: Tensor, wholes: Tensor) -> tuple[float, float]:
@@ -204,8 +210,8 @@ class GradientSampler:
 
     @property
     def rounding(self) -> float:
-        """A relative change of the weights that is just large enough to make each layer round differently."""
-        return self._tolerance / 300
+        """A relative change of the weights that is about a rounding error, so that each layer rounds differently."""
+        return _FLOAT32_ROUNDING if self._tolerance == _TOLERANCE else self._tolerance / 100
 
     def is_noisy(self, noise: float) -> bool:
         """Return whether that distance between two gradients of one batch is more than rounding."""
