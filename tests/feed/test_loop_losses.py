@@ -105,6 +105,11 @@ def clamp_late(model, rows, _):
         parameter.grad.clamp_(-0.01, 0.01)
 
 
+def take_root_late(model, rows, _):
+    outputs = model(X[rows])
+    (add_squares(outputs, rows).sqrt() if rows[0] >= 24 else outputs.abs().mean()).backward()
+
+
 def follow_idle_loss(model, rows, _):
     (0 * model(X[rows]).square().mean()).backward()
     add_squares(model(X[rows]), rows).backward()
@@ -186,19 +191,23 @@ def test_site_whose_graph_shows_nothing_makes_all_count_by_examples(train_sites)
 @pytest.mark.parametrize(
     ("step", "remedy"),
     [
-        (clamp_late, "average_gradients()"),
         (add_penalty_apart, "take one backward pass"),
         (backward(take_masked_mean), "tokens=n"),
         (backward(lambda x, rows: add_squares(x, rows) / 8), "loss_reduction"),
         (backward(lambda x, rows: add_squares(x, rows) + x.abs().sum()), "loss_reduction"),
         (backward(lambda x, rows: (x.log_softmax(1) * X[rows, :2].softmax(1)).sum()), "loss_reduction"),
         (backward(lambda x, rows: F.cross_entropy(x, Y[rows], WEIGHTS, reduction="sum")), "loss_reduction"),
-        (backward(lambda x, rows: add_squares(x, rows).sqrt() if rows[0] >= 24 else x.abs().mean()), "loss_reduction"),
         (scale_in_hook, "loss_reduction"),
         (divide_after_accumulating, "loss_reduction"),
     ],
 )
-def test_doubt_gives_the_first_site_whole_batches_and_names_the_remedy(step, remedy, train_sites, recwarn):
+def test_doubt_in_the_first_step_is_refused_with_its_remedy(step, remedy, train_sites):
+    with pytest.raises(UsageError, match=remedy):
+        train_sites(step)
+
+
+@pytest.mark.parametrize(("step", "remedy"), [(clamp_late, "average_gradients()"), (take_root_late, "loss_reduction")])
+def test_later_doubt_gives_the_first_site_whole_batches(step, remedy, train_sites, recwarn):
     east, west = train_sites(step)
     for site in (east, west):
         torch.testing.assert_close(site.weights, train(step).weights, rtol=0, atol=1e-9)
@@ -210,11 +219,11 @@ def test_doubt_gives_the_first_site_whole_batches_and_names_the_remedy(step, rem
 @pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 def test_doubt_stops_sites_that_cannot_take_a_whole_batch(train_sites):
     with pytest.raises(UsageError, match=r"stops before that step.*loss_reduction"):
-        train_sites(backward(take_masked_mean), max_share=0.7)
+        train_sites(take_root_late, max_share=0.7)
 
 
 @pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
-@pytest.mark.parametrize("step", [STEPS["own sum"], backward(take_masked_mean)])
+@pytest.mark.parametrize("step", [STEPS["own sum"], take_root_late])
 def test_sum_over_the_sites_counts_each_example_once(step, train_sites, monkeypatch):
     def train(**options):
         model = make_model()

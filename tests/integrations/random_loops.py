@@ -33,6 +33,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader
 
 import anabranch
+from anabranch.errors import UsageError
 from anabranch.feed import notes
 from anabranch.hosted.measurements import Measurements
 from anabranch.launcher.check import run_check
@@ -42,6 +43,7 @@ ROWS = torch.randn(120, 8, dtype=torch.float64, generator=torch.Generator().manu
 BATCH = 12
 NAMES = ("east", "west", "north")
 EXACT = "allreduce"
+READABLE = {"mean", "idle first loss", "sum of means"}
 OPTIMIZERS = {
     "adamw": lambda parameters: torch.optim.AdamW(parameters, 0.01),
     "sgd": lambda parameters: torch.optim.SGD(parameters, 0.05, momentum=0.9),
@@ -240,7 +242,7 @@ def check_seed(seed, folder):
 
 
 def check_loss(seed, folder, *, is_checked):
-    """Assert that the sites get the plain loop's weights. Only unchecked ones may fall back to whole batches."""
+    """Assert that the sites get the plain loop's weights. Unchecked ones may be refused before any update."""
     loop = draw_steady_loop(seed)
     known = repeat(Measurements())
     if is_checked:
@@ -252,7 +254,13 @@ def check_loss(seed, folder, *, is_checked):
         warnings.catch_warnings(record=True, action="ignore") as notices,
     ):
         warnings.simplefilter("always", Notice)
-        scripts = run_job(loop, folder)
+        try:
+            scripts = run_job(loop, folder)
+        except UsageError as error:
+            is_refused = "cannot be sure" in str(error) and "loss_reduction" in str(error)
+            assert is_refused and not is_checked and loop.loss not in READABLE, error  # noqa: PT017, PT018
+            assert not list(Path(folder, "out").glob("*/checkpoint-[1-9]*"))
+            return
     check_alike(scripts)
     assert not (is_checked and notices), [str(each.message) for each in notices]
     plain = Script(loop, "plain").run()

@@ -73,10 +73,13 @@ def test_accelerate_gets_whole_microbatches_and_clips_the_mean(start):
 
 
 @pytest.mark.full_only
-def test_accelerate_loop_that_changes_its_gradients_takes_whole_batches(start):
-    alone, sites, output = run_both(start, (*UNCHECKED, *TWO_SITES), "real_loops.py", ["generator+accelerate+clamps"])
-    assert list_unequal(alone, sites) == []
-    assert "takes whole batches" in output
+@pytest.mark.parametrize(
+    ("name", "remedy"),
+    [("generator+accelerate+clamps", "average_gradients()"), ("generator+clips_each+accumulates", "Clip only once")],
+)
+def test_unchecked_loop_that_changes_its_own_gradients_is_refused(start, name, remedy):
+    job = start("host", *UNCHECKED, *TWO_SITES, "--", PYTHON, "real_loops.py", name)
+    assert remedy in " ".join(job.finish(1).split())
 
 
 @pytest.mark.full_only
@@ -92,13 +95,12 @@ def test_unchecked_loop_that_counts_the_batches_of_accelerate_is_stopped(start):
     assert "has not stepped when Accelerate told it to" in " ".join(job.finish(1).split())
 
 
-def test_loop_clips_the_mean_after_its_last_pass_and_its_own_gradients_before(start):
-    names = ["shuffled+clips", "generator+clips+accumulates", "generator+clips_each+accumulates"]
+def test_loop_clips_the_mean_after_its_last_pass(start):
+    names = ["shuffled+clips", "generator+clips+accumulates"]
     alone, sites, output = run_both(start, (*UNCHECKED, *TWO_SITES), "real_loops.py", names)
     assert list_unequal(alone, sites) == []
     assert list_unequal(alone, sites, "norms") == []
-    assert output.count("note:") == 2
-    assert output.count("clips before the last backward pass") == output.count("takes whole batches") == 1
+    assert "note:" not in output
 
 
 @pytest.mark.full_only

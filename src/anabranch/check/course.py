@@ -140,6 +140,7 @@ class Course:
         averaged: The names of the buffers whose mean the sites take at their end, or None if the loop can name none.
         has_batch_statistics: Whether a batch norm has used the statistics of its batch in the first step.
         find_sums: Function that returns the `CheckReport.sums`.
+        stops_job: Function that returns whether one of the `warnings` would keep a job from dividing its batches.
         warnings: Those that a site would have given, by the rule that it followed.
         measure: Function that returns what a job would use, given the rule that fits and whether noise leaves a doubt.
     """
@@ -166,6 +167,7 @@ class Course:
         self.averaged: Collection[str] | None = None
         self.has_batch_statistics = False
         self.find_sums: Callable[[], Mapping[str, bool]] = dict
+        self.stops_job: Callable[[str], bool] = lambda _: False
         self._site_buffers = list[str]()
         self.warnings = defaultdict[Parts, list[str]](list)
         self.measure: Callable[[Parts, bool], Measurements] | None = None
@@ -388,6 +390,7 @@ class Course:
             rounding=comparison.rounding,
             site_buffers=self._site_buffers,
             sums=self.find_sums(),
+            refusal=next((x for x in warnings if self.stops_job(x)), "") if verdict != "different" else "",
         )
 
     def _tell(self, progress: Progress) -> None:

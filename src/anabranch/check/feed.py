@@ -29,7 +29,7 @@ from anabranch.check.shift import WeightShift
 from anabranch.check.sketches import describe_data
 from anabranch.check.sums import SumFinder
 from anabranch.feed.cutting import Microbatch, StepPart, WholeBatch
-from anabranch.feed.loop_reading import UNREAD
+from anabranch.feed.loop_reading import UNREAD, is_doubt
 from anabranch.feed.part_check import RULES
 from anabranch.feed.part_loader import PartLoader
 from anabranch.feed.recipe import Recipe
@@ -87,6 +87,8 @@ class CheckedFeed(SplitFeed):
         self.course.measure = self._measure
         self._sums = SumFinder()
         self.course.find_sums = self._sums.classify
+        self._doubts = set[str]()
+        self.course.stops_job = lambda text: job.keeps_result and text in self._doubts and not is_doubt(text)
         self._state = list[dict[str, Tensor]]()  # of the present request
         self._uses_batch_statistics = False
         self._standing_still = ExitStack()  # of the weights in a step that samples the state
@@ -403,6 +405,10 @@ class CheckedFeed(SplitFeed):
         super().end_step()
         self._standing_still.close()
         self._count = (0.0, 0.0)
+
+    def _doubt(self, text: str) -> None:
+        self._doubts.add(text)
+        self._warn(text)
 
     def _warn(self, text: str) -> None:
         self.course.warnings[self._request.rule].append(text)

@@ -143,6 +143,7 @@ class SplitFeed(Feed):
         self._unused_parts: int | None = None  # those that a user's own loop has read, less its steps
         self._is_in_part = False
         self._has_stepped = False
+        self._is_first_step = False  # of the job
         self._had_tokens = False  # whether the loop has named those of its last step
         self._has_part = False  # Until a trainer has counted its step's part, its passes may be trials.
         self._first_microbatch = 1
@@ -289,6 +290,7 @@ class SplitFeed(Feed):
         self._undo.callback(source.close)
         proposal = Recipe(*self.processes.broadcast(*proposal._replace(least=self._count_least(proposal))))
         is_resumed = bool(self.state.any())
+        self._is_first_step = not is_resumed
         flags = COUNTS_DATA | proposal.checksum | self._choose_order(source) | self._choose_data_rule()
         order = JobOrder(source, proposal._replace(checksum=flags), limit)
         if self.processes.size > 1:
@@ -733,6 +735,7 @@ class SplitFeed(Feed):
     def end_step(self) -> None:
         """Leave the gradients alone until the next microbatch, and report a new share."""
         self.discard_step()
+        self._is_first_step = False
         if self._order:
             self._order.end_step()
         if not self._is_in_part:
@@ -752,7 +755,12 @@ class SplitFeed(Feed):
         self._say(f"This site takes {count * self.recipe.group:,} of each {examples}. {gain}".rstrip())
 
     def _doubt(self, text: str) -> None:
-        """Report why the parts of the present step may not add up. An exact step is then taken again in one piece."""
+        """Report why the parts of the present step may not add up. An exact step is then taken again in one piece.
+
+        A job's first step is refused instead. That loses no work, and a repeat would shift the loop's own counts.
+        """
+        if self.share.is_exact and self._is_first_step:
+            raise UsageError(f"The sites cannot be sure that the parts of a batch add up to the whole. {text}")
         if self.share.is_exact:
             self.share.parts = Parts.UNDIVIDED
         self._warn(text)

@@ -370,7 +370,9 @@ class ModelPhases(ResolvedPhases):
             share.warning = phase.plan.finding.warning if self._replica.team.rank == 0 else ""
         if self._site and may_use_batch_statistics(module):
             keeps_result = bool(options.keeps_exact) or capabilities_of(phase.plan.strategy).averages_gradients
-            divide_for_batch_norm(share, phase.batch // phase.plan.accumulate, keeps_result=keeps_result)
+            begins_job = options.order_site == options.site and not self._journal.resumes(TRAINING)
+            job_microbatch = phase.batch // phase.plan.accumulate
+            divide_for_batch_norm(share, job_microbatch, keeps_result=keeps_result, begins_job=begins_job)
         limit = f" This site computes at most {microbatch:,} at once." if microbatch < phase.batch else ""
         if self._site:
             log_wrapped(describe_splitting(phase.batch) + limit)

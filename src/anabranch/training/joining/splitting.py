@@ -25,11 +25,14 @@ def describe_splitting(batch: int) -> str:
     return f"The sites split each batch of {format_count(batch, 'example')} by their speeds."
 
 
-def divide_for_batch_norm(share: BatchShare, microbatch: int, *, keeps_result: bool) -> None:
-    """Give the parts of a job with that `microbatch` enough examples for batch norm, or raise a `UsageError`."""
+def divide_for_batch_norm(share: BatchShare, microbatch: int, *, keeps_result: bool, begins_job: bool) -> None:
+    """Give the parts of a job with that `microbatch` enough examples for batch norm.
+
+    If the batch has only one such part, a site that `begins_job` raises a `UsageError`. In a stored job, others wait.
+    """
     least = count_least_examples(keeps_result=keeps_result)
     share.require_examples(max(share.least, min(least, microbatch)))
-    if share.batch < 2 * share.least:
+    if begins_job and share.batch < 2 * share.least:
         raise UsageError(describe_small_batch(share.batch, least, f"turn off {flag('split_batches')}"))
 
 
