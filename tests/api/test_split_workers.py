@@ -42,13 +42,32 @@ def assert_same_model(one, other):
     ids=["allreduce", "one example each", "accumulation", "averaging"],
 )
 def test_workers_give_the_result_of_one(options):
-    assert_same_model(fit(split_batches=True, **options), fit(**options | {"workers": 1}))
+    several, one = fit(split_batches=True, **options), fit(**options | {"workers": 1})
+    assert_same_model(several, one)
+    assert several.summary["examples"] == one.summary["examples"]
+    assert several.losses == pytest.approx(one.losses)
 
 
 def test_default_recipe_is_that_of_one_worker():
     options = {"epochs": 1, "progress": False, "dtype": "float64"}
     one, four = (anabranch.fit("mlp:64-8-10", "digits", workers=n, split_batches=True, **options) for n in (1, 4))
     assert_same_model(one, four)
+
+
+@pytest.mark.filterwarnings("error:Each of", "ignore:.*no better than guessing")
+@pytest.mark.parametrize("model", ["mlp:64-8-10", "dbn:64-8"])
+def test_batch_may_exceed_the_examples_per_worker(model):
+    options = {"epochs": 1, "batch_size": 400, "learning_rate": 0.1, "progress": False, "dtype": "float64"}
+    one, many = (anabranch.fit(model, "digits", workers=n, split_batches=True, **options) for n in (1, 16))
+    assert many.summary["examples"] == one.summary["examples"]
+    if model.startswith("mlp"):  # The workers of an RBM sample with noise of their own.
+        assert_same_model(one, many)
+
+
+def test_too_small_batch_for_fine_tuning_is_refused_before_pretraining(tmp_path):
+    with pytest.raises(UsageError, match=r"too small for 150 parts.*finetune.batch.size"):
+        anabranch.fit("dbn:64-8", "digits", workers=150, split_batches=True, batch_size=300, out=tmp_path / "run")
+    assert not (tmp_path / "run").exists()
 
 
 def test_slow_worker_gets_a_smaller_share_and_changes_no_result():

@@ -57,6 +57,7 @@ from anabranch.training.inputs.own_rows import OwnRows
 from anabranch.training.inputs.placed import place_on_device
 from anabranch.training.inspection.label_counting import share_label_counter
 from anabranch.training.joining.splitting import ADDING, describe_splitting, divide_for_batch_norm
+from anabranch.training.inspection.part_comparison import count_least_examples
 from anabranch.training.journal import RunJournal
 from anabranch.training.length import warn_about_length
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase
@@ -76,9 +77,6 @@ from anabranch.utils.launch_info import is_checked
 from anabranch.utils.notices import notice
 from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import log_wrapped, logger
-from anabranch.utils.torch_compat import is_batch_norm
-
-_LEAST_WITH_BATCH_NORM = 4  # It needs two examples, and a batch of an epoch may have only half the full size.
 
 
 @dataclass(frozen=True)
@@ -361,8 +359,7 @@ class ModelPhases(ResolvedPhases):
                 log_wrapped(f"{ADDING}.")
             return phase, None
         microbatch = options.microbatch_size or phase.batch // phase.plan.accumulate
-        has_batch_norm = any(map(is_batch_norm, module.modules()))
-        share = BatchShare(phase.batch, microbatch, _LEAST_WITH_BATCH_NORM if has_batch_norm else 1)
+        share = BatchShare(phase.batch, microbatch, count_least_examples(module))
         is_known = self._run.model.is_built_in or self._run.model.is_language_model  # Their losses are means.
         if isinstance(phase.plan, Supervision) and not is_known:
             share.unit = phase.batch // phase.plan.accumulate

@@ -63,7 +63,7 @@ from anabranch.training.initial_weights import check_source
 from anabranch.training.inputs.data import apply_class_weights
 from anabranch.training.inspection.label_counting import find_label_counter
 from anabranch.training.inspection.model_checks import check_single_example, limit_trial_batch, reshape_for_module
-from anabranch.training.inspection.part_comparison import compare_minibatches
+from anabranch.training.inspection.part_comparison import compare_minibatches, count_least_examples
 from anabranch.training.language import check_model_fits
 from anabranch.training.muon import describe_muon
 from anabranch.training.outer_settings import resolve_outer_settings, resolve_period
@@ -140,6 +140,7 @@ def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObj
         run = replace(run, dataset=dataset.with_max_batch(size))
     if isinstance(meta_model, DBN) and (config.model.units == "potts" or config.model.groups):
         _check_one_hot(meta_model.layers[0].groups, run.dataset.for_pretraining)
+    _check_split_batches(run, meta_model)
     _warn_about_data(run, meta_model)
     check_source(run, meta_model)
     if isinstance(run.training.plan, Supervision) and not run.model.is_built_in:
@@ -154,6 +155,19 @@ def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObj
         has_spare_cores=cores > threads and config.parallel.backend != "simulated",
         reordered_dataset=_partition_by_class(run),
     )
+
+
+def _check_split_batches(run: ResolvedRun, module: nn.Module) -> None:
+    """Raise if the workers split their batches, and a batch of any phase is too small to give each a part."""
+    if run.config.parallel.batches_per_step == run.workers:
+        return
+    least = count_least_examples(module)
+    for phase, option in ((run.training, "batch_size"), (run.finetuning, "finetune_batch_size")):
+        if phase and phase.batch < phase.workers * least:
+            raise UsageError(
+                f"A batch of {phase.batch:,} is too small for {phase.workers:,} parts of at least {least:,}. "
+                f"Use a {flag(option)} of {phase.workers * least:,} or more, or fewer workers."
+            )
 
 
 def _compare_parts(run: ResolvedRun, module: nn.Module) -> ResolvedRun:
@@ -251,7 +265,7 @@ def _warn_about_data(run: ResolvedRun, meta_model: nn.Module) -> None:
     dataset = run.dataset
     if not accepts_any_scale(meta_model):
         warn_large_inputs(dataset.train, dataset.name, "set the scale option to standard, or to minmax for images")
-    warn_of_excess_workers(dataset.examples, run.workers, run.training.capabilities)
+    warn_of_excess_workers(dataset.examples, run.config.parallel.batches_per_step, run.training.capabilities)
     if run.user_objects.loss is None:  # a user's loss may ignore classes on purpose
         if not (dataset.partitions or warn_if_regression(dataset)):
             warn_unseen_classes(dataset)

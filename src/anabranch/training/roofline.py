@@ -340,9 +340,9 @@ def _make_step_work(run: ResolvedRun, phase: Phase[Pretraining] | Phase[Supervis
     """
     dataset = run.dataset.for_pretraining if isinstance(phase.plan, Pretraining) else run.dataset
     examples, workers = len(dataset.train), phase.workers
-    steps = steps_per_epoch(examples, workers, phase.batch)
-    batch = -(-shard_length(examples, 0, workers) // (steps * phase.plan.accumulate))
     parallel = run.config.parallel
+    steps = steps_per_epoch(examples, min(workers, parallel.batches_per_step), phase.batch)
+    batch = -(-shard_length(examples, 0, workers) // (steps * phase.plan.accumulate))
     return StepWork(
         matmuls,
         batch,

@@ -340,8 +340,11 @@ class Task:
         Raises:
             DivergedError: The loss is not finite.
         """
-        self._step_labels = self._counted.count(batch) if self._counted else 0.0
         self._step_norm = self._inner_optimizer.take_norm() if self._inner_optimizer else None
+        share = None if self.sites else getattr(self.shard, "share", None)  # A user's own loop has no real shard.
+        if share and share.is_spare:  # The worker has repeated another's example, which must count only once.
+            return self.record_step(loss, 0)
+        self._step_labels = self._counted.count(batch) if self._counted else 0.0
         return self.record_step(loss, len(batch))
 
     def record_step(self, loss: float, examples: int) -> Step:

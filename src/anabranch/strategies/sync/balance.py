@@ -181,11 +181,6 @@ class LoadBalancer:
 
     def _count(self, share: BatchShare, fractions: Tensor) -> list[int]:
         pieces = count_pieces(share.batch, len(fractions), share.least)
-        if pieces < len(fractions):
-            raise UsageError(
-                f"A batch of {share.batch:,} is too small for {len(fractions):,} parts of at least {share.least:,}. "
-                f"Use a {flag('batch_size')} of {len(fractions) * share.least:,} or more, or fewer workers."
-            )
         microbatches = share.batch // share.unit
         if share.job_parts is Parts.DIFFERENT and microbatches >= len(fractions):
             return [share.unit * count for count in divide_by_speeds(microbatches, fractions.tolist())]

@@ -18,6 +18,9 @@ from anabranch.objectives.wrapped import weigh_minibatches
 from anabranch.seeding import generator
 from anabranch.types import Batch
 from anabranch.utils.shares import Parts
+from anabranch.utils.torch_compat import is_batch_norm
+
+_LEAST_WITH_BATCH_NORM = 4  # It needs two examples, and a batch of an epoch may have only half the full size.
 
 
 class PartFinding(NamedTuple):
@@ -25,6 +28,11 @@ class PartFinding(NamedTuple):
 
     parts: Parts = Parts.UNKNOWN
     warning: str = ""
+
+
+def count_least_examples(module: nn.Module) -> int:
+    """Return the smallest share of a batch that `module` can train on."""
+    return _LEAST_WITH_BATCH_NORM if any(map(is_batch_norm, module.modules())) else 1
 
 
 def compare_minibatches(
