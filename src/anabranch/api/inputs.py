@@ -408,9 +408,8 @@ def resolve_fit_run(config: Config, inputs: FitInputs, dataset: Dataset, parts: 
     run = resolve(config, dataset, cores, parts)
     if inputs.module is None or (count := _count_local_replicas(run.config)) == 1:
         return run
-    return dataclasses.replace(
-        run, user_objects=dataclasses.replace(parts, replicas=make_replicas(inputs.module, parts.loss, count))
-    )
+    replicas = make_replicas(inputs.module, run.user_objects.loss, count)
+    return dataclasses.replace(run, user_objects=dataclasses.replace(run.user_objects, replicas=replicas))
 
 
 def _count_local_replicas(config: Config) -> int:

@@ -10,17 +10,29 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from anabranch.data import DataRecord, DataSplits, Preparation, Scale, Scaling, compute_fingerprint, fit, load_unscaled
+from anabranch.data import (
+    DataRecord,
+    DataSplits,
+    Examples,
+    Preparation,
+    Scale,
+    Scaling,
+    compute_fingerprint,
+    fit,
+    load_unscaled,
+)
 from anabranch.data.ranges import compute_ranges
 from anabranch.data.scaling import affine
 from anabranch.errors import CheckpointError, UsageError, flag
 from anabranch.migrations.first_release import fit_first_scaling
 from anabranch.models import DBN
 from anabranch.models.state import load_state_tensors
+from anabranch.objectives.outputs import OutputKind
 from anabranch.training.build import build_unchecked_model, building_on_meta
 from anabranch.training.checkpoint.weights import NETWORK_PREFIX, StoredWeights, check_has_weights, open_weights
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.schema import Config
+from anabranch.training.inspection.final_activation import find_output_kind
 from anabranch.training.remote_runs import is_backup, open_run
 from anabranch.training.resume import check_data_exists, load_run_config
 from anabranch.training.run_directory import RunDirectory
@@ -96,6 +108,12 @@ def get_input_image_shape(network: nn.Module | None) -> tuple[int, ...] | None:
     if not isinstance(first, nn.Unflatten) or first.dim != 1 or min(first.unflattened_size) < 1:
         return None
     return tuple(first.unflattened_size)
+
+
+def find_run_outputs(config: Config, network: nn.Module, examples: Examples) -> OutputKind:
+    """Return the meaning of the outputs of a run's `network`. A user's module is tried on the first `examples`."""
+    outputs = config.model.outputs
+    return outputs if config.model.description.is_built_in else find_output_kind(network, examples, outputs)
 
 
 def load_trained_run(path: str | Path, *, may_stream: bool = False, tokenizer: str | None = None) -> TrainedRun:

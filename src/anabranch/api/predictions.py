@@ -10,13 +10,13 @@ import numpy as np
 import torch
 from torch import nn
 
-from anabranch.api.predictor import Predictor, compute_probabilities
+from anabranch.api.predictor import Predictor
 from anabranch.data.formats.content import Content
 from anabranch.data.tables.schema import ColumnSchema
 from anabranch.data.tensors import Array, Origin
 from anabranch.models import DBN
 from anabranch.models.modes import evaluating
-from anabranch.objectives import Outputs
+from anabranch.objectives.outputs import OutputKind, compute_probabilities
 from anabranch.types import Batch
 from anabranch.utils.notices import notice, skip_repeated_notices
 from anabranch.utils.table_writer import Chunk, escape_formulas, is_parquet, write_table
@@ -145,7 +145,7 @@ def tabulate_batches(
     network: nn.Module,
     batches: Iterable[Batch],
     names: Sequence[str],
-    outputs: Outputs,
+    outputs: OutputKind,
     origin: Origin | None = None,
     *,
     typed: bool = True,
@@ -167,7 +167,7 @@ def tabulate_batches(
     classes, start = np.array(names, object), 0
     for batch in batches:
         with torch.no_grad(), evaluating(network):
-            probs = compute_probabilities(network(batch.x), outputs).numpy()
+            probs = compute_probabilities(network(batch.x).double(), outputs).numpy()
         rows = np.arange(start, start := start + len(probs))
         columns: dict[str, Any] = {"row": rows, "class": classes[probs.argmax(1)], "probability": probs.max(1)}
         if origin:

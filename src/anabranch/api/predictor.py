@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from decimal import Decimal
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, cast
 
 import numpy as np
 import torch
@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from anabranch.api.loading import (
     TrainedRun,
+    find_run_outputs,
     get_input_image_shape,
     get_raw_input_dtype,
     load_preprocessing,
@@ -29,9 +30,9 @@ from anabranch.data.tensors import Array, example_shape_of, feature_tensor
 from anabranch.errors import UsageError, flag, unknown_name, using_python_option_names
 from anabranch.models import DBN
 from anabranch.models.modes import eval_mode
-from anabranch.objectives import Outputs
 from anabranch.objectives.evaluation.measures import evaluation_batches
 from anabranch.objectives.model_loss import logits_of
+from anabranch.objectives.outputs import OutputKind, compute_probabilities
 from anabranch.training.config.schema import Config
 from anabranch.training.inspection.model_checks import find_input_shape
 from anabranch.training.plans import evaluation_batch_size
@@ -334,7 +335,14 @@ class Predictor:
 
     def _iter_outputs(self, examples: Examples) -> Iterator[Tensor]:
         for batch in evaluation_batches(examples, self._weight.dtype):
-            yield self._forward(batch.x)
+            outputs = self._forward(batch.x)
+            yield compute_probabilities(outputs.double(), self._find_kind(examples)) if self.classifies else outputs
+
+    def _find_kind(self, examples: Examples) -> OutputKind:
+        """Return the meaning of a classifier's outputs. That takes a trial pass, so the first answer is kept."""
+        if "_kind" not in vars(self):
+            vars(self)["_kind"] = find_run_outputs(self.config, self.model, examples)
+        return cast(OutputKind, vars(self)["_kind"])
 
     @torch.no_grad()
     def _measure_error(self, x: Tensor) -> Tensor:
@@ -345,8 +353,6 @@ class Predictor:
     def _forward(self, x: Tensor) -> Tensor:
         with eval_mode(self.model):
             outputs: Tensor = logits_of(self.model(x.to(self._weight.device))).cpu()
-        if self.classifies:
-            return compute_probabilities(outputs, self.config.model.outputs)
         return (
             self.preparation.targets.inverse_transform(outputs)
             if self.preparation.targets and not isinstance(self.model, DBN)
@@ -384,11 +390,6 @@ def _warn_if_other_units(examples: Examples, preparation: Preparation) -> None:
                 f"The new data has values up to {largest:.1g}, but the training data had values up to "
                 f"{training_max:g}. Pass it in the same units as the training data."
             )
-
-
-def compute_probabilities(logits: Tensor, outputs: Outputs) -> Tensor:
-    """Convert `logits` of shape [n, classes] to float64 probabilities, as the output layer `outputs` requires."""
-    return logits.double().softmax(1) if outputs == "softmax" else logits.double().sigmoid()
 
 
 def _restore_labels(names: list[str], declared: str) -> Array:

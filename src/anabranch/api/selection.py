@@ -11,7 +11,14 @@ import torch
 from torch import nn
 
 from anabranch.api.density import require_generative_model
-from anabranch.api.loading import TrainedRun, choose_scaling, get_output_class_names, load_preprocessing, load_run_data
+from anabranch.api.loading import (
+    TrainedRun,
+    choose_scaling,
+    find_run_outputs,
+    get_output_class_names,
+    load_preprocessing,
+    load_run_data,
+)
 from anabranch.api.predictions import PROBABILITY_FORMAT, tabulate_batches
 from anabranch.data import DataRecord, DataSplits, Examples, Preparation, Scale, Scaling, fit, load_unscaled
 from anabranch.data.formats.catalogue import format_suffix
@@ -274,7 +281,7 @@ def write_predictions(trained: TrainedRun, selection: Selection, path: Path) -> 
     outputs = count_outputs(trained.network, selection, trained.config)
     names = get_output_class_names(trained.folder.read_data_record(), selection.class_names, outputs)
     batches = iterate_batches(trained, selection)
-    kind, origin = trained.config.model.outputs, selection.examples.origin
+    kind, origin = find_run_outputs(trained.config, trained.network, selection.examples), selection.examples.origin
     chunks = tabulate_batches(trained.network, batches, names, kind, origin, typed=is_parquet(path))
     write_table(chunks, path, PROBABILITY_FORMAT)
     logger.info(f"Predictions written to {path}")

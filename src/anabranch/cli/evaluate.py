@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 import tyro
 
 from anabranch.api.language import measure_text, select_text
-from anabranch.api.loading import TrainedRun, get_output_class_names, load_trained_run
+from anabranch.api.loading import TrainedRun, find_run_outputs, get_output_class_names, load_trained_run
 from anabranch.api.selection import (
     Selection,
     SplitName,
@@ -301,7 +301,8 @@ def _evaluate(trained: TrainedRun, selection: Selection, options: Arguments) -> 
         return [*format_worst(metrics["mistakes"]), format_regression_metrics(metrics["regression"])], metrics
     if trained.network is not None and selection.classes:
         count_outputs(trained.network, selection, config)
-        result = evaluate_classifier(trained.network, batches, config.model.outputs)
+        kind = find_run_outputs(config, trained.network, selection.examples)
+        result = evaluate_classifier(trained.network, batches, kind)
         names = get_output_class_names(data_note, selection.class_names, len(result.counts))
         metrics, (error, *table) = (
             classification_metrics_json(result, names),

@@ -29,6 +29,7 @@ from anabranch.objectives.base import (
 from anabranch.objectives.factors import LinearFactors, SufficientFactors
 from anabranch.objectives.model_loss import ModelLoss, call_module, zero_if_unlabeled
 from anabranch.objectives.numerics import ModuleNoise
+from anabranch.objectives.probabilities import LossOfProbabilities
 from anabranch.objectives.sharing import share_state
 from anabranch.optim import FlatOptimizer, Shapes
 from anabranch.types import Batch
@@ -97,7 +98,7 @@ class BackPropagation(Objective):
         self._parts = split_into_views(self._gradient, self._parameters)
         self._ends = list(accumulate(part.numel() for part in self._parts))
         # A loss may have buffers, such as a running center. A loss with trained parameters is part of the module.
-        loss = loss.function if isinstance(loss, ModelLoss) else loss
+        loss = loss.function if isinstance(loss, ModelLoss | LossOfProbabilities) else loss
         separate = isinstance(loss, nn.Module) and all(part is not loss for part in module.modules())
         self._loss_state = ModuleState(cast(nn.Module, loss)) if separate else None
         self._unused: list[int] = []

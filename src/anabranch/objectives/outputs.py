@@ -1,6 +1,7 @@
 """Loss functions for each type of output layer, and selection of the fastest objective for a network."""
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Literal
 
 import torch
@@ -22,6 +23,7 @@ from anabranch.objectives.feedforward import (
     is_sigmoid_mlp,
 )
 from anabranch.objectives.label_counts import LabelCounter
+from anabranch.objectives.probabilities import FinalActivation, to_log_odds, to_log_probabilities
 from anabranch.objectives.split import SplitBackPropagation
 from anabranch.objectives.wrapped import Penalised, Wrapped
 from anabranch.optim import FlatOptimizer
@@ -80,6 +82,9 @@ Outputs = Literal["softmax", "logistic", "linear"]
 document. "linear" is for regression.
 """
 
+OutputKind = Outputs | FinalActivation
+"""The type of output layer that follows a network, or the one in which a user's module already ends."""
+
 
 def logistic_loss(logits: Tensor, labels: Tensor) -> Tensor:
     """Return the binary cross-entropy of `logits`, summed over classes (axis 1) and averaged over the batch.
@@ -95,7 +100,34 @@ def squared_loss(outputs: Tensor, targets: Tensor) -> Tensor:
     return F.mse_loss(outputs, targets) / 2
 
 
-LOSSES: dict[Outputs, Loss] = {"softmax": F.cross_entropy, "logistic": logistic_loss, "linear": squared_loss}
+def _to_logits(outputs: Tensor, kind: OutputKind) -> tuple[Tensor, Outputs]:
+    """Return `outputs` as they were before any final activation, and the type of output layer that they then need."""
+    if kind == "final softmax":
+        return to_log_probabilities(outputs, kind), "softmax"
+    if kind == "final sigmoid":
+        return to_log_odds(outputs, kind), "logistic"
+    return outputs, kind
+
+
+def _compute_loss_of_probabilities(activation: FinalActivation, outputs: Tensor, labels: Tensor) -> Tensor:
+    logits, kind = _to_logits(outputs, activation)
+    return LOSSES[kind](logits, labels)
+
+
+LOSSES: dict[OutputKind, Loss] = {
+    "softmax": F.cross_entropy,
+    "logistic": logistic_loss,
+    "linear": squared_loss,
+    "final softmax": partial(_compute_loss_of_probabilities, "final softmax"),
+    "final sigmoid": partial(_compute_loss_of_probabilities, "final sigmoid"),
+}
+
+
+def compute_probabilities(outputs: Tensor, kind: OutputKind) -> Tensor:
+    """Convert a classifier's `outputs` [n, classes] to probabilities. Only "logistic" ones need not add up to 1."""
+    if kind == "final softmax" or kind == "final sigmoid":
+        outputs = to_log_probabilities(outputs, kind)
+    return outputs.sigmoid() if kind == "logistic" else outputs.softmax(1)
 
 
 def append_sample_weights(labels: Tensor, weights: Tensor) -> Tensor:
@@ -106,12 +138,13 @@ def append_sample_weights(labels: Tensor, weights: Tensor) -> Tensor:
     return torch.column_stack([labels.double(), weights / weights.mean()])
 
 
-def weighted_loss(kind: Outputs, outputs: Tensor, weighted: Tensor) -> Tensor:
+def weighted_loss(kind: OutputKind, outputs: Tensor, weighted: Tensor) -> Tensor:
     """Return the mean loss of a batch with per-example sample weights.
 
     `weighted` holds the labels, with the sample weights appended as its last column.
     """
     labels, weights = weighted[:, :-1], weighted[:, -1]
+    outputs, kind = _to_logits(outputs, kind)
     if kind == "linear":
         losses = (outputs - labels).square().mean(1) / 2
     elif kind == "softmax":
@@ -125,7 +158,7 @@ def weighted_loss(kind: Outputs, outputs: Tensor, weighted: Tensor) -> Tensor:
 def back_propagation(
     network: nn.Module,
     *,
-    outputs: Outputs = "softmax",
+    outputs: OutputKind = "softmax",
     penalty: float = 0.0,
     precision: Precision = "float32",
     seed: int = 0,

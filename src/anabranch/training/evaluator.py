@@ -64,7 +64,7 @@ class Evaluator:
     def evaluate_classifier(self, network: nn.Module) -> ClassificationResult:
         """Evaluate the classifier `network` on the test set: its error, loss, per-class counts and worst mistakes."""
         loss = self._get_predicting_loss(network)
-        return evaluate_classifier(network, self._batches(network, loss), self.run.config.model.outputs, loss)
+        return evaluate_classifier(network, self._batches(network, loss), self.run.outputs, loss)
 
     def evaluate_regression(self, network: nn.Module) -> RegressionResult | None:
         """Evaluate the regression `network` on the test set, or return None if the run is not a regression."""
@@ -170,7 +170,7 @@ class Evaluator:
         batches = _move_to_network_device(
             network, (examples.take(rows, run.numerics.weight_dtype) for rows in index_batches)
         )
-        loss_function = LOSSES[run.config.model.outputs] if run.user_objects.loss is None else run.user_objects.loss
+        loss_function = LOSSES[run.outputs] if run.user_objects.loss is None else run.user_objects.loss
         if not math.isfinite(mean_loss(network, loss_function, batches)):
             raise DivergedError(f"Training diverged: the test loss is {loss}. To avoid this, {DivergedError.remedy}.")
         logger.info(f"The test loss is {loss}. Check the test set for extreme values or missing targets.")
@@ -192,7 +192,7 @@ def share_evaluation(run: ResolvedRun, network: ShardedNetwork) -> SharedEvaluat
     sets = {split: partial(_read_batches, run, split) for split in ("test", "validation")}
     loss = ModelLoss(omits_logits=True) if run.model.shape else run.user_objects.loss
     counter = getattr(run.training.plan, "counter", None)
-    return SharedEvaluation(network, sets, LOSSES[run.config.model.outputs] if loss is None else loss, counter)
+    return SharedEvaluation(network, sets, LOSSES[run.outputs] if loss is None else loss, counter)
 
 
 def _read_batches(run: ResolvedRun, split: str) -> Iterator[Batch]:

@@ -509,7 +509,7 @@ class ModelPhases(ResolvedPhases):
         ):
             return None
         options = run.config.finetuning if name == FINE_TUNING else run.config.training
-        guessing_loss = compute_guessing_loss(labels, run.dataset.classes, run.config.model.outputs)
+        guessing_loss = compute_guessing_loss(labels, run.dataset.classes, run.outputs)
         rate = PhaseOptions.of(options).learning_rate if phase.capabilities.ruled else None
         return GuessingCheck(guessing_loss, rate, pretrained=name == FINE_TUNING)
 

@@ -61,6 +61,7 @@ from anabranch.training.config.schema import Config
 from anabranch.training.device import resolve_cpu_precision, resolve_device, resolve_gpu_precision, resolve_matmul
 from anabranch.training.initial_weights import check_source
 from anabranch.training.inputs.data import apply_class_weights
+from anabranch.training.inspection.final_activation import adapt_loss, find_output_kind
 from anabranch.training.inspection.label_counting import find_label_counter
 from anabranch.training.inspection.model_checks import check_single_example, limit_trial_batch, reshape_for_module
 from anabranch.training.inspection.part_comparison import compare_minibatches, count_least_examples
@@ -145,8 +146,9 @@ def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObj
     check_source(run, meta_model)
     if isinstance(run.training.plan, Supervision) and not run.model.is_built_in:
         _check_smallest_batch(run, meta_model)
+        run = _follow_final_activation(run, meta_model)
         is_dense = run.model.is_language_model  # Its windows of text are never padded.
-        counter = None if is_dense else find_label_counter(meta_model, user_objects.loss, run.dataset)
+        counter = None if is_dense else find_label_counter(meta_model, run.user_objects.loss, run.dataset)
         run = replace(run, training=replace(run.training, plan=replace(run.training.plan, counter=counter)))
         run = _compare_parts(run, meta_model)
     run = _prepare_kernels(run, meta_model)
@@ -155,6 +157,22 @@ def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObj
         has_spare_cores=cores > threads and config.parallel.backend != "simulated",
         reordered_dataset=_partition_by_class(run),
     )
+
+
+def _follow_final_activation(run: ResolvedRun, module: nn.Module) -> ResolvedRun:
+    """Return `run` with the loss for probabilities, if the user's `module` ends in a softmax or a sigmoid."""
+    if run.model.is_language_model:
+        return run
+    phase = cast(Phase[Supervision], run.training)
+    kind = find_output_kind(module, run.dataset.train, run.config.model.outputs)
+    if kind != "final softmax" and kind != "final sigmoid":
+        return run
+    given = run.user_objects.loss
+    loss = None if given is None else adapt_loss(given, module, run.dataset.train, kind)
+    if loss is None or loss is not given:
+        log_wrapped(f"The module has a {kind}, so the loss takes its outputs as probabilities, and not as logits.")
+    training = replace(phase, plan=replace(phase.plan, outputs=kind))
+    return replace(run, training=training, user_objects=replace(run.user_objects, loss=loss))
 
 
 def _check_split_batches(run: ResolvedRun, module: nn.Module) -> None:
@@ -278,9 +296,7 @@ def _warn_about_data(run: ResolvedRun, meta_model: nn.Module) -> None:
 def _prepare_kernels(run: ResolvedRun, meta_model: nn.Module) -> ResolvedRun:
     """Choose the matmul backend, and compile the kernels that the run needs."""
     config, dataset = run.config, run.dataset
-    plain_softmax = (
-        run.user_objects.loss is None and config.model.outputs == "softmax" and dataset.train.weights is None
-    )
+    plain_softmax = run.user_objects.loss is None and run.outputs == "softmax" and dataset.train.weights is None
     fused, batch = plain_softmax and run.model_parallel_size == 1, PhaseOptions.of(config.training).batch
     with _announce_compiling():
         numerics = resolve_matmul(run.numerics, meta_model, dataset.examples, batch, fused=fused)

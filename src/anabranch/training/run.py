@@ -17,6 +17,7 @@ from anabranch.models.parallel.plan import SplitPlan, build_split_plan
 from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.measures import Metric
 from anabranch.objectives.numerics import Numerics
+from anabranch.objectives.outputs import OutputKind
 from anabranch.optim.factories import OptimizerFactory, SchedulerFactory
 from anabranch.strategies import Hosting
 from anabranch.strategies.parameter_server.membership import run_on_first_survivor
@@ -120,6 +121,12 @@ class ResolvedRun:
     def model(self) -> ModelDescription:
         """The description of the model, including its layer sizes."""
         return self.config.model.description
+
+    @property
+    def outputs(self) -> OutputKind:
+        """The meaning of the supervised network's outputs."""
+        plan = self.training.plan
+        return plan.outputs if isinstance(plan, Supervision) else self.config.model.outputs
 
     @property
     def workers(self) -> int:

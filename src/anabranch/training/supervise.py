@@ -17,7 +17,7 @@ from anabranch.data import Examples
 from anabranch.data.tensors import batch_to_device
 from anabranch.models.parallel.network import SplitNetwork
 from anabranch.models.shard_layout import ShardedNetwork
-from anabranch.objectives import Accumulated, Loss, Objective, Outputs, Precision, back_propagation
+from anabranch.objectives import Accumulated, Loss, Objective, Precision, back_propagation
 from anabranch.objectives.evaluation.losses import MeanLoss, measure_loss
 from anabranch.objectives.evaluation.measures import (
     EVAL_BATCH_SIZE,
@@ -28,7 +28,7 @@ from anabranch.objectives.evaluation.shared import SharedEvaluation
 from anabranch.objectives.feedforward import FusedBackPropagation
 from anabranch.objectives.label_counts import LabelCounter
 from anabranch.objectives.model_loss import ModelLoss
-from anabranch.objectives.outputs import LOSSES, FusedUntilFrozen, weighted_loss
+from anabranch.objectives.outputs import LOSSES, FusedUntilFrozen, OutputKind, weighted_loss
 from anabranch.objectives.wrapped import Counted, Wrapped
 from anabranch.optim.clipping import NormMode
 from anabranch.optim.user import OptimizerBuilder, UserOptimizer
@@ -89,7 +89,7 @@ class Supervision:
 
     strategy: Strategy
     stopping: Stopping
-    outputs: Outputs = "softmax"
+    outputs: OutputKind = "softmax"
     penalty: float = 0.0
     precision: Precision = "float32"
     seed: int = 0

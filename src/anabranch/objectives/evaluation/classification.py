@@ -11,9 +11,8 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.models.modes import evaluating
-from anabranch.objectives import Outputs
 from anabranch.objectives.model_loss import call_module, logits_of
-from anabranch.objectives.outputs import LOSSES
+from anabranch.objectives.outputs import LOSSES, OutputKind, compute_probabilities
 from anabranch.types import Batch
 
 MAX_MISTAKES = 20
@@ -143,7 +142,7 @@ class ClassificationResult:
 
 @torch.no_grad()
 def evaluate_classifier(
-    network: nn.Module, batches: Iterable[Batch], outputs: Outputs = "softmax", loss_function: object = None
+    network: nn.Module, batches: Iterable[Batch], outputs: OutputKind = "softmax", loss_function: object = None
 ) -> ClassificationResult:
     """Evaluate the classifier `network` in one pass over labeled batches.
 
@@ -187,7 +186,7 @@ def _compute_auc(scores: Tensor, labels: Tensor) -> float | None:
 
 
 def _find_worst_mistakes(
-    logits: Tensor, labels: Tensor, predicted: Tensor, missed: Tensor, outputs: Outputs, row_offset: int
+    logits: Tensor, labels: Tensor, predicted: Tensor, missed: Tensor, outputs: OutputKind, row_offset: int
 ) -> list[Mistake]:
     """Return the worst misclassifications in one batch, ranked by how little probability the true class received.
 
@@ -195,8 +194,7 @@ def _find_worst_mistakes(
 
     `row_offset` is the number of examples in earlier batches.
     """
-    missed_logits = logits[missed].double()
-    probabilities = (missed_logits.softmax(dim=1) if outputs == "softmax" else missed_logits.sigmoid()).nan_to_num()
+    probabilities = compute_probabilities(logits[missed].double(), outputs).nan_to_num()
     true_probabilities, order = probabilities.gather(1, labels[missed, None])[:, 0].sort(stable=True)
     true_probabilities, order = true_probabilities[:MAX_MISTAKES], order[:MAX_MISTAKES]
     rows = missed[order]
@@ -219,7 +217,7 @@ _MIN_IMPROVEMENT = 0.02  # a loss less than this fraction below the guessing los
 _LEARNED_RATIO = 0.9  # a loss below this fraction of the guessing loss shows that the network has learned
 
 
-def compute_guessing_loss(labels: Tensor, classes: int, outputs: Outputs) -> float:
+def compute_guessing_loss(labels: Tensor, classes: int, outputs: OutputKind) -> float:
     """Return the cross-entropy of a baseline that ignores its input and predicts the class frequencies of `labels`.
 
     `labels` has shape [n], or [n, classes] for multilabel targets.
@@ -229,7 +227,7 @@ def compute_guessing_loss(labels: Tensor, classes: int, outputs: Outputs) -> flo
         labels.double().mean(0) if multilabel else torch.bincount(labels.long(), minlength=classes) / len(labels)
     )
     entropy = -torch.xlogy(frequencies, frequencies).sum()
-    if outputs == "logistic" or multilabel:  # each class is a separate binary prediction
+    if outputs in ("logistic", "final sigmoid") or multilabel:  # each class is a separate binary prediction
         entropy -= torch.xlogy(1 - frequencies, 1 - frequencies).sum()
     return float(entropy)
 

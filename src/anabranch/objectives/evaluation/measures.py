@@ -14,10 +14,11 @@ from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.models import DBN
 from anabranch.models.modes import evaluating
 from anabranch.models.rbm import bernoulli
-from anabranch.objectives import Loss, Outputs
+from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.losses import ScoredBatch, WeightedMean, iter_scored_batches, measure_loss
 from anabranch.objectives.evaluation.running_loss import MAX_OUTPUT_BYTES, join_outputs
 from anabranch.objectives.model_loss import IGNORED_LABEL, ModelLoss, logits_of, loss_of
+from anabranch.objectives.outputs import OutputKind, compute_probabilities
 from anabranch.types import Batch
 from anabranch.utils.portable import choose_sum_dtype
 from anabranch.utils.torch_compat import tree_leaves, tree_map, tree_map_only
@@ -193,7 +194,7 @@ def remove_caches(output: Any) -> Any:
 
 @torch.no_grad()
 def squared_output_error(
-    network: nn.Module, batches: Iterable[Batch], outputs: Outputs = "softmax"
+    network: nn.Module, batches: Iterable[Batch], outputs: OutputKind = "softmax"
 ) -> tuple[float, int]:
     """Return the total squared error of a classifier's outputs, and the number of values summed.
 
@@ -206,9 +207,7 @@ def squared_output_error(
     with evaluating(network):
         for batch in batches:
             logits = batch.through(network)
-            output = (
-                logits.softmax(dim=1) if outputs == "softmax" else logits if outputs == "linear" else logits.sigmoid()
-            )
+            output = logits if outputs == "linear" else compute_probabilities(logits, outputs)
             if batch.y is not None:
                 target = batch.y if batch.y.dim() > 1 else F.one_hot(batch.y, output.shape[1])
                 squared += float((output - target).square_().sum(dtype=choose_sum_dtype(output)))

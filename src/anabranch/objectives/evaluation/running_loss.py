@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from anabranch.objectives import Loss
+from anabranch.objectives.probabilities import LossOfProbabilities
 from anabranch.utils.torch_compat import tree_leaves, tree_map, tree_map_only
 
 MAX_OUTPUT_BYTES = 2**29  # limit on the buffered outputs for a loss whose divisor is unknown
@@ -172,6 +173,7 @@ def _make_unbalanced_targets(targets: Tensor) -> Tensor:
 
 def _iter_candidate_divisors(loss: Loss, targets: Tensor) -> Iterator[Divisor]:
     if not targets.is_floating_point():
+        loss = loss.function if isinstance(loss, LossOfProbabilities) else loss
         options = getattr(loss, "keywords", {})  # of a partial
         ignored = options.get("ignore_index", getattr(loss, "ignore_index", -100))
         if isinstance(weight := options.get("weight", getattr(loss, "weight", None)), Tensor):

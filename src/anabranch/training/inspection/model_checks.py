@@ -207,19 +207,23 @@ def _accepting_batches(device: torch.device) -> AbstractContextManager[object]:
     return MetaWeights() if device.type == "meta" else nullcontext()  # type: ignore[no-untyped-call]
 
 
-class _TensorWatch(TorchDispatchMode):  # type: ignore[no-untyped-call]
-    """A mode that records which of the named `tensors` take part in a computation."""
+class OperationWatch(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """The base of modes that look at the operations of a trial pass, also within TorchScript."""
 
     supports_higher_order_operators = True
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # Otherwise torch imports its compiler, which takes seconds.
+
+
+class _TensorWatch(OperationWatch):  # type: ignore[no-untyped-call]
+    """A mode that records which of the named `tensors` take part in a computation."""
 
     def __init__(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._names = {id(tensor): name for name, tensor in tensors}
         self.used: list[str] = []
-
-    @classmethod
-    def _should_skip_dynamo(cls) -> bool:
-        return False  # Otherwise torch imports its compiler, which takes seconds.
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if not func.__name__.startswith("new_") and "_like" not in func.__name__:  # These read no values.
