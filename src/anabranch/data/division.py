@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import get_args
+from typing import Literal, get_args
 
 import torch
 from torch import Tensor
@@ -139,11 +139,12 @@ Pool = Callable[[DataSplits, Scale], tuple[DataSplits, Scaling]]
 It receives a table with column types before the encoding, and sets `DataSplits.pooled` instead of fitting a scaling.
 """
 
-FindIds = Callable[[Examples, tuple[int, ...] | None, torch.dtype], IdType | None]
+InputNeed = IdType | Literal["unscaled"]
+FindIds = Callable[[Examples, tuple[int, ...] | None, torch.dtype], InputNeed | None]
 """Callback that detects whether a module takes its inputs as ids, such as the indices of an embedding.
 
 It receives the unscaled training examples, their shape and their stored dtype. It returns the dtype in which the module
-takes the ids, or None if the inputs are ordinary numeric features.
+takes the ids, "unscaled" if the module scales its inputs itself, or None if they are ordinary numeric features.
 """
 
 
@@ -197,6 +198,8 @@ def _fit_preparation(
     if not typed:
         division = _encode_untyped(division, parts, config)
     ids = _detect_ids(division, parts, config, find_ids) if find_ids else None
+    if ids == "unscaled":
+        ids, config = None, config if config.binarise else replace(config, scale="none")
     if typed and ids:
         typed, division = False, _encode_untyped(division, parts, config)
     scale = _choose_scale(config, ids)
@@ -259,7 +262,7 @@ def _is_typed_table(parts: RawSplits) -> bool:
     return parts.table is not None and parts.kind == "table" and parts.train.features.dtype != torch.uint8
 
 
-def _detect_ids(division: DataSplits, parts: RawSplits, config: DataConfig, find_ids: FindIds) -> IdType | None:
+def _detect_ids(division: DataSplits, parts: RawSplits, config: DataConfig, find_ids: FindIds) -> InputNeed | None:
     train, encoding = division.train, division.encoding
     if not encoding and (config.categorical or parts.categories is not None):
         words = parts.categories or {}
