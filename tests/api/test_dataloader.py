@@ -10,8 +10,10 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import (
+    BatchSampler,
     DataLoader,
     Dataset,
+    RandomSampler,
     Subset,
     SubsetRandomSampler,
     TensorDataset,
@@ -78,6 +80,37 @@ def test_subset_sampler_yields_each_of_its_indices_once_per_epoch() -> None:
     anabranch.fit(module := RecordingClassifier(), DataLoader(DATA, 5, sampler=sampler), test=DATA, **OPTIONS)
     seen = Counter(tuple(row) for batch in module.batches for row in batch.tolist())
     assert seen == dict.fromkeys(map(tuple, X[10:30].tolist()), 3)
+
+
+@pytest.mark.parametrize("sampler", [SubsetRandomSampler(range(20)), RandomSampler(range(20)), list(range(20))])
+def test_batch_sampler_of_torch_gives_its_examples_and_its_size(sampler: Any) -> None:
+    loader = DataLoader(DATA, batch_sampler=BatchSampler(sampler, 5, drop_last=False))
+    anabranch.fit(module := RecordingClassifier(), loader, test=DATA, **OPTIONS)
+    assert {len(batch) for batch in module.batches} == {5}
+    seen = Counter(tuple(row) for batch in module.batches for row in batch.tolist())
+    assert seen == dict.fromkeys(map(tuple, X[:20].tolist()), 3)
+
+
+def test_custom_batch_sampler_is_refused_for_training() -> None:
+    with pytest.raises(UsageError, match=r"has the batch_sampler list.*anabranch\.spread"):
+        anabranch.fit(RecordingClassifier(), DataLoader(DATA, batch_sampler=[[0, 1], [2, 3]]), test=DATA, **OPTIONS)
+
+
+@pytest.mark.parametrize(
+    "choice",
+    [
+        {"batch_sampler": [[63, 60], [61, 62]]},
+        {"batch_sampler": BatchSampler(SubsetRandomSampler(range(60, 64)), 2, drop_last=False)},
+        {"sampler": range(60, 64)},
+        {"sampler": WeightedRandomSampler([0] * 60 + [1] * 4, 9)},
+    ],
+)
+def test_test_loader_is_scored_only_on_the_examples_that_it_selects(choice: dict[str, Any]) -> None:
+    metrics = {"count": lambda _, y: len(y)}
+    result = anabranch.fit(
+        nn.Linear(4, 2), (X[:60], Y[:60]), test=DataLoader(DATA, **choice), metrics=metrics, **OPTIONS
+    )
+    assert result.metrics["count"] == 4
 
 
 @pytest.mark.slow

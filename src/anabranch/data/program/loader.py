@@ -1,8 +1,8 @@
 """PyTorch's `DataLoader` and `Dataset` as sources of data."""
 
-from collections.abc import Callable, Sized
+from collections.abc import Callable, Sequence, Sized
 from functools import lru_cache
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 from torch import Tensor
@@ -16,6 +16,7 @@ from torch.utils.data import (
     Subset,
     SubsetRandomSampler,
     TensorDataset,
+    WeightedRandomSampler,
     default_collate,
 )
 from torch.utils.data import Dataset as TorchDataset
@@ -37,7 +38,9 @@ _STREAM = int.from_bytes(b"sampler")
 
 def batch_size_of(data: object) -> int | None:
     """Return the batch size of `data` if it is a `DataLoader` that has one, otherwise None."""
-    return data.batch_size if isinstance(data, DataLoader) else None
+    if not isinstance(data, DataLoader):
+        return None
+    return data.batch_sampler.batch_size if type(data.batch_sampler) is BatchSampler else data.batch_size
 
 
 def unwrap_loader(
@@ -52,7 +55,7 @@ def unwrap_loader(
         data_name: Name of the data in messages.
         seed: Base seed for the random transforms and for the sampler.
         length: Number of items per epoch for an iterable dataset.
-        trained: Whether these are training data. The sampling order of test data is ignored.
+        trained: Whether these are training data. The sampler of test data only selects the examples.
         lazy: Whether items are read again in every epoch instead of being cached.
     """
     if loader.batch_sampler is None:
@@ -60,25 +63,51 @@ def unwrap_loader(
             f"The DataLoader for {data_name} has batch_size=None, but pre-batched data are not supported. Return "
             "single examples from the dataset and set batch_size."
         )
-    _warn_ignored_settings(loader, data_name, trained=trained)
     dataset = loader.dataset
-    sampler: Any = loader.sampler
+    sampler = _find_sampler(loader.batch_sampler, data_name, seed, trained=trained)
+    _warn_ignored_settings(loader, sampler, data_name, trained=trained)
     collate = None if loader.collate_fn is default_collate else loader.collate_fn
     if isinstance(dataset, IterableDataset):
         return StreamSource(dataset, seed, data_name, collate, length=length) if length else dataset
-    if type(sampler) is SubsetRandomSampler:
-        dataset, sampler = Subset(dataset, list(sampler.indices)), SequentialSampler(sampler.indices)
-    order = _make_epoch_order(sampler, seed) if trained and not _is_standard_sampler(sampler) else None
+    order = None
+    if (indices := _list_selected(sampler, seed, trained=trained)) is None:
+        order = _make_epoch_order(sampler, seed) if trained and type(sampler) is not DistributedSampler else None
+    elif len(indices) != len(cast(Sized, dataset)) or type(sampler) is SubsetRandomSampler:
+        dataset = Subset(dataset, list(indices))
     if collate is None and order is None and isinstance(dataset, TorchDataset):  # a loader reads lists, too
         return dataset
     return ItemSource(dataset, seed, data_name, collate, order, cache=None if lazy else {})
 
 
-def _is_standard_sampler(sampler: Any) -> bool:
-    """Return whether `sampler` only orders, shuffles or shards the dataset, so built-in sharding can replace it."""
-    if type(sampler) is RandomSampler:
-        return not sampler.replacement and sampler.num_samples == len(sampler.data_source)
-    return type(sampler) in (SequentialSampler, DistributedSampler)
+def _find_sampler(batch_sampler: Any, data_name: str, seed: int, *, trained: bool) -> Any:
+    """Return the sampler of the single examples that `batch_sampler` puts into batches."""
+    if type(batch_sampler) is BatchSampler:
+        return batch_sampler.sampler
+    if trained:
+        raise UsageError(
+            f"The DataLoader for {data_name} has the batch_sampler {type(batch_sampler).__name__}, but fit forms the "
+            "batches itself. If only the choice of examples matters, pass a sampler and a batch_size instead. To keep "
+            "these batches, train in your own loop with anabranch.spread."
+        )
+    with private_generators(derive_seed(seed, _STREAM)):
+        return [int(index) for batch in batch_sampler for index in batch]
+
+
+def _list_selected(sampler: Any, seed: int, *, trained: bool) -> Sequence[int] | None:
+    """Return the indices that `sampler` selects in every epoch, in some order, or None if they may vary."""
+    kind = type(sampler)
+    if kind is SubsetRandomSampler:
+        return list(sampler.indices)
+    if kind is SequentialSampler:
+        return range(len(sampler))
+    if kind is RandomSampler:
+        is_permutation = not sampler.replacement and sampler.num_samples == len(sampler.data_source)
+        return range(len(sampler.data_source)) if is_permutation or not trained else None
+    if trained or isinstance(sampler, DistributedSampler):
+        return None
+    if kind is WeightedRandomSampler:  # A test counts each example once.
+        return cast(list[int], sampler.weights.nonzero().flatten().tolist())
+    return cast(list[int], np.unique(_make_epoch_order(sampler, seed)(0)).tolist())
 
 
 def _make_epoch_order(sampler: Any, seed: int) -> Callable[[int], Array]:
@@ -102,7 +131,7 @@ def _make_epoch_order(sampler: Any, seed: int) -> Callable[[int], Array]:
     return order
 
 
-def _warn_ignored_settings(loader: DataLoader[Any], data_name: str, *, trained: bool) -> None:
+def _warn_ignored_settings(loader: DataLoader[Any], sampler: Any, data_name: str, *, trained: bool) -> None:
     if loader.num_workers > 0:
         notice(
             f"Ignoring num_workers={loader.num_workers} in the DataLoader for {data_name}. "
@@ -111,9 +140,8 @@ def _warn_ignored_settings(loader: DataLoader[Any], data_name: str, *, trained: 
     if not trained or isinstance(loader.dataset, IterableDataset):
         return
     ignored_settings = {
-        "batch_sampler": type(loader.batch_sampler) is not BatchSampler,
-        "DistributedSampler": isinstance(loader.sampler, DistributedSampler),
-        "shuffle=False": type(loader.sampler) is SequentialSampler,
+        "DistributedSampler": isinstance(sampler, DistributedSampler),
+        "shuffle=False": type(sampler) is SequentialSampler,
     }
     if unused := next((name for name, is_set in ignored_settings.items() if is_set), None):
         notice(
