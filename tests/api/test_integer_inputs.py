@@ -19,7 +19,6 @@ from anabranch.api import inputs
 from anabranch.errors import DataError, Interrupted, UsageError
 from anabranch.training.inspection.model_checks import run_trial_forward
 from anabranch.types import Batch
-from anabranch.utils.notices import Notice
 
 Y = np.arange(40) % 2
 IDS = np.random.default_rng(0).integers(0, 50, (40, 4)) + 50 * Y[:, None]
@@ -201,10 +200,42 @@ def test_uint8_inputs_are_divided_by_255_unless_used_as_embedding_ids(encode: En
     module.check_inputs(torch.tensor(IDS) * torch.tensor(1 / 255), torch.float32)
 
 
-def test_fit_warns_when_module_divides_already_scaled_pixels_by_255() -> None:
-    module, data = Lookup(lambda table, x: x.float() / 255 @ table[:4]), (IDS.astype(np.uint8), Y)
-    with pytest.warns(Notice, match="divides its input by 255, but bytes are already scaled"):
-        anabranch.fit(module, data, **OPTIONS)
+PIXELS = np.random.default_rng(0).integers(256, size=IDS.shape)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("dtype", [np.uint8, np.int64])
+@pytest.mark.parametrize(
+    "scale",
+    [lambda x: x.float() / 255, lambda x: x * (1 / 256), lambda x: (x - 120) / torch.full((4,), 60.0)],
+    ids=["division", "multiplication", "standardization"],
+)
+def test_module_that_scales_its_bytes_gets_bytes(scale: Callable[[Tensor], Tensor], dtype: Any) -> None:
+    module = Lookup(lambda table, x: scale(x) @ table[:4])
+    result = anabranch.fit(module, (PIXELS.astype(dtype), Y), **OPTIONS)
+    module.check_inputs(torch.tensor(PIXELS).float(), torch.float32)
+    expected = module(torch.tensor(PIXELS).float()).softmax(1).detach()
+    np.testing.assert_allclose(result.predict_proba(PIXELS.astype(dtype)), expected, atol=1e-6)
+
+
+@pytest.mark.parametrize("squash", [torch.tanh, lambda x: x.clamp(0, 1), lambda x: x - x.mean(), lambda x: x / 2])
+def test_module_that_only_bounds_or_centers_its_input_gets_scaled_bytes(squash: Callable[[Tensor], Tensor]) -> None:
+    module = Lookup(lambda table, x: squash(x) @ table[:4])
+    anabranch.fit(module, (PIXELS.astype(np.uint8), Y), **OPTIONS)
+    module.check_inputs(torch.tensor(PIXELS) * torch.tensor(1 / 255), torch.float32)
+
+
+def test_named_data_are_scaled_once_with_the_same_default_rate() -> None:
+    class Dividing(nn.Linear):
+        def forward(self, x: Tensor) -> Tensor:
+            return super().forward(x / 16)
+
+    dividing, plain = Dividing(64, 10), nn.Linear(64, 10)
+    plain.load_state_dict(dividing.state_dict())
+    losses = [anabranch.fit(module, "digits", epochs=1, progress=False).losses for module in (dividing, plain)]
+    assert losses[0] == pytest.approx(losses[1])
+    with pytest.raises(UsageError, match="already scaled when it was loaded"):
+        anabranch.fit(dividing, anabranch.load("digits"), progress=False)
 
 
 def test_dry_run_of_the_forward_pass_does_not_change_module_state() -> None:

@@ -51,6 +51,7 @@ from anabranch.training.inputs.partitions import (
     with_partition_info,
 )
 from anabranch.training.inputs.text_data import check_text_inputs, load_text_data
+from anabranch.training.inspection.input_gain import find_own_scaling
 from anabranch.training.inspection.input_types import InputTrace, make_id_finder
 from anabranch.training.inspection.model_checks import check_user_module, limit_trial_batch, reshape_for_module
 from anabranch.training.inspection.own_loss import choose_loss, find_columns, warn_if_partly_evaluating
@@ -69,7 +70,7 @@ def needs_integer_scaling(module: nn.Module, x: Array, batch_size: int | None = 
     """Return whether the integer features `x` should be scaled to [0, 1] before they are fed to `module`.
 
     They are left unscaled if the module uses them as ids, as an embedding does, or if it can learn from inputs of any
-    magnitude. A notice tells the user when they are scaled.
+    magnitude or scales them itself. A notice tells the user when they are scaled.
     """
     if accepts_any_scale(module):
         return False
@@ -83,6 +84,8 @@ def needs_integer_scaling(module: nn.Module, x: Array, batch_size: int | None = 
     batch = torch.from_numpy(sample[:2].astype(np.float64)).to(parameter)
     trace = InputTrace(module, Batch(batch), batch_size)
     if trace.failed or trace.made_integers or trace.uses_ids:
+        return False
+    if find_own_scaling(module, Batch(batch), float(sample.max()), batch_size):
         return False
     notice(
         f"The features are integers as large as {sample.max():,}, which train poorly, so they are scaled to [0, 1]. "

@@ -15,6 +15,7 @@ from anabranch.data import Dataset, check_sharding, check_unit_interval, smalles
 from anabranch.data.augmentation.rows import augment_training_set
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.magnitude import (
+    MAX_INPUT_RMS,
     mean_feature_variance,
     squared_mean_norm,
     warn_if_regression,
@@ -62,8 +63,14 @@ from anabranch.training.device import resolve_cpu_precision, resolve_device, res
 from anabranch.training.initial_weights import check_source
 from anabranch.training.inputs.data import apply_class_weights
 from anabranch.training.inspection.final_activation import adapt_loss, find_output_kind
+from anabranch.training.inspection.input_gain import find_own_scaling
 from anabranch.training.inspection.label_counting import find_label_counter
-from anabranch.training.inspection.model_checks import check_single_example, limit_trial_batch, reshape_for_module
+from anabranch.training.inspection.model_checks import (
+    check_single_example,
+    limit_trial_batch,
+    reshape_for_module,
+    trial_rows,
+)
 from anabranch.training.inspection.part_comparison import compare_minibatches, count_least_examples
 from anabranch.training.language import check_model_fits
 from anabranch.training.muon import describe_muon
@@ -120,7 +127,8 @@ def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObj
     config = prepare_user_optimizer(config, meta_model, user_objects)
     no_automatic_clipping = {"clip_norm": config.training.clip_norm} if user_objects.optimizer is not None else {}
     given_period = config.parallel.every
-    config = _choose_hyperparameters(config, dataset, meta_model).with_options(**no_automatic_clipping)
+    gain = _find_input_gain(config, dataset, meta_model)
+    config = _choose_hyperparameters(config, dataset, meta_model, gain).with_options(**no_automatic_clipping)
     unlabeled = len(dataset.unlabeled or ()) if isinstance(meta_model, DBN) else 0
     config = resolve_epoch_steps(config, dataset.examples, unlabeled)
     config = resolve_period(config, meta_model, dataset.examples, given_period)
@@ -142,7 +150,7 @@ def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObj
     if isinstance(meta_model, DBN) and (config.model.units == "potts" or config.model.groups):
         _check_one_hot(meta_model.layers[0].groups, run.dataset.for_pretraining)
     _check_split_batches(run, meta_model)
-    _warn_about_data(run, meta_model)
+    _warn_about_data(run, takes_large_inputs=gain < 1 or accepts_any_scale(meta_model))
     check_source(run, meta_model)
     if isinstance(run.training.plan, Supervision) and not run.model.is_built_in:
         _check_smallest_batch(run, meta_model)
@@ -238,8 +246,22 @@ def _apply_weights(config: Config, dataset: Dataset, meta_model: nn.Module, user
     return apply_class_weights(dataset, class_weight, builtin_loss=supervised and user_objects.loss is None)
 
 
-def _choose_hyperparameters(config: Config, dataset: Dataset, meta_model: nn.Module) -> Config:
-    """Choose the learning rates, momenta and batch sizes that the user did not set, and log the choice."""
+def _find_input_gain(config: Config, dataset: Dataset, module: nn.Module) -> float:
+    """Return the factor by which a user's `module` scales large inputs for its first layer, or else 1."""
+    train = dataset.train
+    if config.model.description.kind not in ("function", "object") or train.ids:
+        return 1.0
+    batch = train.take(trial_rows(train), next(module.parameters()).dtype)
+    if batch.inputs or not batch.x.numel() or (largest := float(batch.x.abs().max())) <= MAX_INPUT_RMS:
+        return 1.0
+    return find_own_scaling(module, batch, largest, train.max_batch) or 1.0
+
+
+def _choose_hyperparameters(config: Config, dataset: Dataset, meta_model: nn.Module, gain: float) -> Config:
+    """Choose the learning rates, momenta and batch sizes that the user did not set, and log the choice.
+
+    `gain` is the factor by which the model scales its inputs.
+    """
     unlabeled = len(dataset.unlabeled or ())
     if isinstance(meta_model, DBN):
         dataset = dataset.for_pretraining
@@ -248,6 +270,7 @@ def _choose_hyperparameters(config: Config, dataset: Dataset, meta_model: nn.Mod
         variance = partitions.variance if partitions else mean_feature_variance(dataset.train)
         if rbm.groups:  # One-hot inputs lower the mean variance, but the Gaussian units still limit the rate.
             variance = max(variance, 1.0)
+    offset = 0.0 if dataset.train.shape else partitions.offset if partitions else squared_mean_norm(dataset.train)
     resolved = resolve_defaults(
         config,
         dataset.examples,
@@ -255,7 +278,7 @@ def _choose_hyperparameters(config: Config, dataset: Dataset, meta_model: nn.Mod
         unlabeled=unlabeled if isinstance(meta_model, DBN) else 0,
         variance=variance,
         parameters=_count_parameters(meta_model),
-        offset=0.0 if dataset.train.shape else partitions.offset if partitions else squared_mean_norm(dataset.train),
+        offset=offset * gain**2,
     )
     if dataset.examples >= SMOKE_TEST_EXAMPLES and (message := describe_hyperparameters(config, resolved)):
         log_wrapped(message)
@@ -278,10 +301,10 @@ def accepts_any_scale(model: nn.Module) -> bool:
     )
 
 
-def _warn_about_data(run: ResolvedRun, meta_model: nn.Module) -> None:
+def _warn_about_data(run: ResolvedRun, *, takes_large_inputs: bool) -> None:
     """Warn about properties of the dataset that would hurt training, such as very large feature values."""
     dataset = run.dataset
-    if not accepts_any_scale(meta_model):
+    if not takes_large_inputs:
         warn_large_inputs(dataset.train, dataset.name, "set the scale option to standard, or to minmax for images")
     warn_of_excess_workers(dataset.examples, run.config.parallel.batches_per_step, run.training.capabilities)
     if run.user_objects.loss is None:  # a user's loss may ignore classes on purpose

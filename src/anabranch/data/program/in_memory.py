@@ -82,6 +82,7 @@ Source = str | Dataset | TorchDataset[Any] | DataLoader[Any] | tuple[Any, Any] |
 
 Shape = tuple[int, ...]
 
+_MAX_PIXEL_FACTOR = 0.1  # A scaling of pixels multiplies them by less.
 _MIN_ID_BYTES = 2  # Integers of at least this many bytes may be embedding indices. Narrower ones are treated as pixels.
 
 
@@ -362,6 +363,13 @@ def _with_ids(dataset: Dataset, find_ids: FindIds) -> Dataset:
         stored = Examples(train.take(torch.arange(min(2, len(train)))).x.flatten(1).gt(0).long())
     if (ids := find_ids(stored, train.shape or dataset.shape, stored.features.dtype)) is None:
         return dataset
+    if ids == "unscaled":
+        if scaling.scale.ndim or float(scaling.scale) > _MAX_PIXEL_FACTOR:
+            return dataset
+        raise UsageError(
+            f"The module scales its input itself, but {dataset.name} was already scaled when it was loaded. "
+            f"Load it with {flag('scale', 'none')}, or pass the path or the arrays."
+        )
     rounded = train.features.dtype == torch.float32 and not train.mapped and float(train.features.max()) >= 2**24
     if rounded or not scaling.changes_nothing:
         raise UsageError(

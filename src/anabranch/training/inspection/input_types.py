@@ -16,14 +16,14 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
 from anabranch.data import DataRecord, Examples, Scale
-from anabranch.data.division import FindIds
+from anabranch.data.division import FindIds, InputNeed
 from anabranch.data.examples import IdType
 from anabranch.data.magnitude import sample_rows
 from anabranch.data.ranges import compute_ranges
 from anabranch.errors import UsageError, flag
+from anabranch.training.inspection.input_gain import find_own_scaling
 from anabranch.training.inspection.model_checks import candidate_shapes, run_trial_forward, trial_rows
 from anabranch.types import Batch
-from anabranch.utils.notices import notice
 from anabranch.utils.torch_compat import is_compiled, tree_leaves
 
 _LOOKUPS = (F.embedding, F.embedding_bag, F.one_hot)
@@ -43,14 +43,12 @@ class InputTrace(TorchFunctionMode):
         cast: Whether the module converted the input to an index dtype.
         cast_nan: Whether that conversion included a NaN. Callers use NaN to mark the columns of interest.
         rounded: Whether the module rounded the input.
-        divided_by_255: Whether the module divided the input by 255 or 127.5, as is usual for pixels.
         made_integers: Whether the module computed integers from any floating-point tensor.
     """
 
     def __init__(self, module: nn.Module, batch: Batch, max_batch: int | None = None) -> None:
         super().__init__()
         self.failed = self.looked_up = self.cast = self.cast_nan = self.rounded = self.made_integers = False
-        self.divided_by_255 = False
         self._module = module
         self._inputs: dict[int, Tensor] = {}  # Holding the tensors keeps their `id()` unique.
         try:
@@ -88,8 +86,6 @@ class InputTrace(TorchFunctionMode):
                     raise ValueError("The module's input contains NaN, which cannot be converted to an integer index.")
         if traced:
             self.rounded |= name == "round"
-            numbers = [x for x in operands if isinstance(x, int | float)]
-            self.divided_by_255 |= "div" in name and numbers in ([255], [127.5])
             if name in ("eq", "__eq__"):  # `x[..., None] == torch.arange(n)`
                 self.looked_up |= any(
                     x.dtype in _INDEX_DTYPES and x.numel() > 2 for x in tensors if id(x) not in self._inputs
@@ -126,7 +122,7 @@ def _rescales(name: str, operands: list[Any]) -> bool:
 def make_id_finder(
     module: Callable[[], nn.Module], batch_size: int | None, data_note: DataRecord | None = None, scale: Scale = "auto"
 ) -> FindIds:
-    """Return a function that decides whether the training features are integer ids, such as tokens.
+    """Return a function that decides whether the training features are ids, or values that the module scales itself.
 
     Args:
         module: Function that returns the user's module. It is called only if the features could be ids.
@@ -145,7 +141,7 @@ def _find_ids(
     shape: tuple[int, ...] | None,
     stored: torch.dtype,
     scale: Scale,
-) -> IdType | None:
+) -> InputNeed | None:
     if stored == torch.bool:
         return None
     train = replace(train, shape=None)
@@ -171,12 +167,8 @@ def _find_ids(
     # 0 and 1 are valid both as ids and as scaled values.
     as_floats = probe.trace(values.clamp(0, 1), probe.dtype)
     if not (as_floats.failed or as_floats.uses_ids):
-        if as_floats.divided_by_255 and stored == torch.uint8 and scale == "auto":
-            notice(
-                "The module divides its input by 255, but bytes are already scaled to [0, 1]. Remove the division, or "
-                f"use {flag('scale', 'none')}."
-            )
-        return None
+        is_raw = scale == "auto" and bool(integral.all())
+        return "unscaled" if is_raw and probe.scales_itself(values, float(sample.abs().max())) else None
     largest = sample.abs().amax(0) if train.mapped else _max_abs_per_feature(train)
     inexact = integral & (largest > 2 / torch.finfo(probe.dtype).eps)
     floats_work = as_floats.uses_ids and not probe.trace(values, probe.dtype).failed
@@ -241,6 +233,12 @@ class _Probe:
                 return trace
             failures.append(trace)
         return max(failures, key=lambda trace: (trace.cast_nan, trace.uses_ids))
+
+    def scales_itself(self, values: Tensor, largest: float) -> bool:
+        """Return whether the module scales raw values up to `largest`, in a batch that is shaped like `values`."""
+        x = values.to(self.dtype)
+        batches = (Batch(x if shape is None else x.view(-1, *shape)) for shape in self.shapes)
+        return any(find_own_scaling(self.module, batch, largest, self.max_batch) for batch in batches)
 
     def _traces(self, values: Tensor, dtype: torch.dtype) -> Iterator[InputTrace]:
         for shape in self.shapes:
