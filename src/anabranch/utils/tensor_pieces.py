@@ -38,6 +38,7 @@ class TensorFile:
 
     Attributes:
         specs: The tensors in the file, by name.
+        metadata: The texts in its header.
     """
 
     def __init__(self, path: Path) -> None:
@@ -47,7 +48,7 @@ class TensorFile:
         length = int.from_bytes(self._file.read(_LENGTH_BYTES), "little")
         try:
             header = dict(json.loads(self._file.read(min(length, _MAX_HEADER_BYTES))))
-            header.pop("__metadata__", None)
+            self.metadata: dict[str, str] = header.pop("__metadata__", None) or {}
             self.specs = {name: TensorSpec(_DTYPES[x["dtype"]], torch.Size(x["shape"])) for name, x in header.items()}
             self._offsets = {name: _LENGTH_BYTES + length + int(x["data_offsets"][0]) for name, x in header.items()}
         except (ValueError, TypeError, LookupError):
