@@ -33,6 +33,7 @@ from anabranch.training.checkpoint.weights import NETWORK_PREFIX, StoredWeights,
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.schema import Config
 from anabranch.training.inspection.final_activation import find_output_kind
+from anabranch.training.module_checks import load_and_check
 from anabranch.training.remote_runs import is_backup, open_run
 from anabranch.training.resume import check_data_exists, load_run_config
 from anabranch.training.run_directory import RunDirectory
@@ -179,7 +180,7 @@ def _load_network(folder: RunDirectory, config: Config, step: int | None, *, may
             network.load_state_dict({name: weights.read(name) for name in weights.specs}, assign=True)
         else:
             network = build() if description.is_language_model else network
-            weights.load_into(network)
+            load_and_check(network, weights, config.model.model, folder)
     return TrainedRun(folder, config, None, network.eval().requires_grad_(False), weights)
 
 

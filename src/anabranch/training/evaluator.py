@@ -46,6 +46,7 @@ from anabranch.training.tokens import TokenMeter
 from anabranch.types import Batch
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
+from anabranch.utils.tensor_pieces import TensorFile
 
 
 @dataclass(frozen=True)
@@ -231,6 +232,7 @@ def conclude_run(
     evaluated: nn.Module | None = None,
     tokens: TokenMeter | None = None,
     share: Callable[[dict[str, float | None], float], dict[str, Any]] | None = None,
+    describe_model: Callable[[], dict[str, str]] = dict,
 ) -> dict[str, Any]:
     """Evaluate the trained model, write the results, and return the summary.
 
@@ -244,11 +246,14 @@ def conclude_run(
         evaluated: Sharded version of `network` to evaluate in its place.
         tokens: Meter of a model that trains on token sequences.
         share: `SiteRun.share_results`, if the run is a site.
+        describe_model: Function that returns the metadata by which the weights recognize a user's module.
     """
     parts, evaluator = run.user_objects, Evaluator(run, logs_progress=True)
     evaluation_began = time.monotonic()
-    if folder and journal.model:
-        restore_finished(folder, model, network, journal.finished)
+    if folder and journal.model and restore_finished(folder, model, network, journal.finished):
+        module_record = TensorFile(folder.model).metadata  # The present module has not trained these weights.
+    else:
+        module_record = describe_model()
     # Some modules, such as quantization observers, update buffers in evaluation mode. Test data must not leak in.
     trained_state = {name: tensor.clone() for name, tensor in ModuleState(model).tensors().items()}
     tested = network if evaluated is None else evaluated
@@ -311,6 +316,7 @@ def conclude_run(
         run.dataset.preparation,
         metrics,
         evaluator.estimate_likelihood(model) | scores | finite_losses | speeds | of_sites,
+        module_record,
     )
     return summary | test_loss
 

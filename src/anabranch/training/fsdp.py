@@ -118,6 +118,9 @@ class FsdpReplica(ModelReplica):
         """Return the model's buffers. A checkpoint has the parameters in each process's own state."""
         return self.network.list_persistent_buffers()
 
+    def get_stored_model(self) -> nn.Module:
+        return self._full
+
     def prepare_model(self, journal: RunJournal) -> nn.Module:
         ModuleState(self.network).load_buffers(journal.model)
         return self.network

@@ -60,6 +60,7 @@ from anabranch.training.joining.splitting import ADDING, describe_splitting, div
 from anabranch.training.inspection.part_comparison import count_least_examples
 from anabranch.training.journal import RunJournal
 from anabranch.training.length import warn_about_length
+from anabranch.training.module_probe import ModuleProbe
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase
 from anabranch.training.pretrain import LikelihoodMonitor, layer_name, pretrain
 from anabranch.training.replica import ModelReplica, ShardedReplica, SingleRankReplica
@@ -154,7 +155,11 @@ class ModelWorkload:
     ) -> Summary | None:
         run = self.run
         tokens = TokenMeter.for_run(run, comm, virtual=self.backend.virtual_time)
-        journal = self._create_journal(comm, replica, callbacks, tokens)
+        describe_model: Callable[[], dict[str, str]] = dict
+        if self.folder and run.model.is_user_module:
+            probe = ModuleProbe(replica.get_stored_model(), run.dataset.train, run.numerics.weight_dtype)
+            describe_model = probe.describe
+        journal = self._create_journal(comm, replica, callbacks, tokens, describe_model)
         site = None
         if run.config.parallel.join is not None:
             site = SiteRun(run, self.folder, comm, replica, journal, self.display, undo)
@@ -176,7 +181,17 @@ class ModelWorkload:
         evaluated = None if phases.network is None else replica.get_evaluated_model(phases.network)
         share = site.share_results if site else None
         conclude = partial(
-            conclude_run, run, self.folder, model, network, journal, start_time, evaluated, tokens, share
+            conclude_run,
+            run,
+            self.folder,
+            model,
+            network,
+            journal,
+            start_time,
+            evaluated,
+            tokens,
+            share,
+            describe_model,
         )
         with replica.helping_leader():
             summary = run_on_leader(run, comm, journal.take_over, conclude)
@@ -187,7 +202,12 @@ class ModelWorkload:
         return summary
 
     def _create_journal(
-        self, comm: Communicator, replica: ModelReplica, callbacks: Sequence[Callback], tokens: TokenMeter | None
+        self,
+        comm: Communicator,
+        replica: ModelReplica,
+        callbacks: Sequence[Callback],
+        tokens: TokenMeter | None,
+        describe_model: Callable[[], dict[str, str]],
     ) -> RunJournal:
         options = self.run.config.run
         verified = None
@@ -202,6 +222,7 @@ class ModelWorkload:
             sharding=replica.sharding,
             verified=verified,
             keep_every=options.keep_every,
+            describe_model=dict if replica.sharding else describe_model,  # No process has the whole model.
         )
         return replica.create_journal(
             comm,

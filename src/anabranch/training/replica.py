@@ -245,6 +245,10 @@ class ModelReplica(Protocol):
         """
         ...
 
+    def get_stored_model(self) -> nn.Module:
+        """Return the full model whose weights the leader stores."""
+        ...
+
     def prepare_model(self, journal: RunJournal) -> nn.Module:
         """Return the model or model shard that this rank trains, with checkpointed weights if the run is resumed."""
         ...
@@ -296,6 +300,9 @@ class SingleRankReplica(ModelReplica):
 
     def get_state_tensors(self) -> dict[str, Tensor]:
         return state_tensors(self._model)
+
+    def get_stored_model(self) -> nn.Module:
+        return self._model
 
     def prepare_model(self, journal: RunJournal) -> nn.Module:
         if journal.model:
@@ -379,6 +386,9 @@ class ShardedReplica(ModelReplica):
 
     def get_state_tensors(self) -> dict[str, Tensor]:
         return state_tensors(self._model)
+
+    def get_stored_model(self) -> nn.Module:
+        return self._model
 
     def prepare_model(self, journal: RunJournal) -> nn.Module:
         """Build and return this rank's shard of the model.

@@ -169,7 +169,7 @@ def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObj
 
 def _follow_final_activation(run: ResolvedRun, module: nn.Module) -> ResolvedRun:
     """Return `run` with the loss for probabilities, if the user's `module` ends in a softmax or a sigmoid."""
-    if run.model.is_language_model:
+    if not run.model.is_user_module:
         return run
     phase = cast(Phase[Supervision], run.training)
     kind = find_output_kind(module, run.dataset.train, run.config.model.outputs)
@@ -249,7 +249,7 @@ def _apply_weights(config: Config, dataset: Dataset, meta_model: nn.Module, user
 def _find_input_gain(config: Config, dataset: Dataset, module: nn.Module) -> float:
     """Return the factor by which a user's `module` scales large inputs for its first layer, or else 1."""
     train = dataset.train
-    if config.model.description.kind not in ("function", "object") or train.ids:
+    if not config.model.description.is_user_module or train.ids:
         return 1.0
     batch = train.take(trial_rows(train), next(module.parameters()).dtype)
     if batch.inputs or not batch.x.numel() or (largest := float(batch.x.abs().max())) <= MAX_INPUT_RMS:

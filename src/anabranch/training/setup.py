@@ -14,6 +14,7 @@ from anabranch.training.checkpoint.format import check_checkpoints_can_be_writte
 from anabranch.training.config.schema import Config
 from anabranch.training.device import measure_matmul_rates, warn_if_device_changed
 from anabranch.training.joining.joiner import Joiner
+from anabranch.training.module_checks import check_resumed_module, compare_with_source
 from anabranch.training.resume import check_resumable, update_time_limit
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, claim_run_path
@@ -51,7 +52,9 @@ def set_up[Folder: RunDirectory | None](
     joiner.step = step
 
     def with_folder(run: ResolvedRun) -> tuple[ResolvedRun, Folder]:
+        compare_with_source(run)
         if (folder := open_folder(run)) is not None:
+            check_resumed_module(run, folder)
             update_time_limit(folder, run.config.run.max_seconds)
             if folder.config.exists():
                 change_plan(folder, run, joiner.step, joiner.rollbacks)

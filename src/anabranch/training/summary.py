@@ -56,6 +56,7 @@ def write_results(
     preparation: Preparation | None = None,
     metrics: dict[str, float | None] | None = None,
     scores: dict[str, Any] | None = None,
+    module_record: dict[str, str] | None = None,
 ) -> dict[str, Any]:
     """Build and return the run's summary. If `folder` is given, also write `model.safetensors` and `summary.json`.
 
@@ -72,6 +73,7 @@ def write_results(
         preparation: Description of how the data were read and preprocessed, if known.
         metrics: Additional test metrics that the user requested.
         scores: Built-in test metrics other than the error, and speeds in tokens, by their keys in the summary.
+        module_record: The metadata by which the weights recognize a user's module.
     """
     tensors = {
         prefix + name: tensor
@@ -80,7 +82,7 @@ def write_results(
     }
     metadata = {"model": config.model.model, "units": config.model.units, "anabranch": __version__}
     if folder:
-        write_tensors(folder.model, tensors, {"anabranch": json.dumps(metadata)})
+        write_tensors(folder.model, tensors, (module_record or {}) | {"anabranch": json.dumps(metadata)})
         delete_file(folder.frozen, missing_ok=True)
     seconds = sum(task["seconds"] for task in tasks)
     examples = sum(task["examples"] for task in tasks)
@@ -128,8 +130,8 @@ def write_results(
 
 def restore_finished(
     folder: RunDirectory, model: nn.Module, network: nn.Module | None, tasks: list[dict[str, Any]]
-) -> None:
-    """Load the saved final weights into the model if the resumed run had already finished.
+) -> bool:
+    """Load the saved final weights into the model if the resumed run had already finished, and return whether it had.
 
     The stored summary must list the same training `tasks`.
 
@@ -142,13 +144,14 @@ def restore_finished(
             [(task["task"], task["examples"]) for task in task_list] for task_list in (summary["tasks"], tasks)
         )
         if stored != current or weights_sha256(tensors) != summary["weights_sha256"]:
-            return
+            return False
     except (OSError, ValueError, KeyError, TypeError, CheckpointError):
-        return  # there are no results yet, or they are damaged and will be written again
+        return False  # there are no results yet, or they are damaged and will be written again
     for prefix, module in _get_modules_by_prefix(model, network).items():
         load_state_tensors(
             module, {name.removeprefix(prefix): x for name, x in tensors.items() if name.startswith(prefix)}
         )
+    return True
 
 
 def _get_modules_by_prefix(model: nn.Module, network: nn.Module | None) -> dict[str, nn.Module]:

@@ -1,7 +1,8 @@
 """The files of a checkpoint, which is published atomically by a rename and verified by checksums when it is read.
 
     checkpoints/000007/state.json            progress, checksums, and where each tensor is
-                       model.safetensors     the model on rank 0, without the frozen parameters that have not changed
+                       model.safetensors     the model on rank 0, without the frozen parameters that have not changed;
+                                             its metadata has the record of `training/module_probe.py`
                        rank-0.safetensors    each rank's task state: weights, momentum, Markov chains, …
                        rank-1.safetensors
 

@@ -94,6 +94,7 @@ class CheckpointManager:
         sharding: How FSDP shards this worker. All of its parts must create their managers together.
         verified: Checkpoint that `select_checkpoint` has returned. Default: the newest, which is then verified here.
         keep_every: The steps between the checkpoints that newer ones do not replace, or None.
+        describe_model: Function that returns the metadata of the model file.
 
     Attributes:
         restored: Checkpoint from which the run resumes, or None for a new run. Its model has what `get_model` returns.
@@ -110,8 +111,10 @@ class CheckpointManager:
         sharding: Sharding | None = None,
         verified: Path | None = None,
         keep_every: int | None = None,
+        describe_model: Callable[[], dict[str, str]] = dict,
     ) -> None:
         self._keep_every = keep_every
+        self._describe_model = describe_model
         self.describe_job: Callable[[], dict[str, Any]] | None = None
         self.folder, self._get_model, self._interval = folder, get_model, interval
         self._sharding = sharding = sharding and replace(sharding, comm=get_untimed(sharding.comm))
@@ -195,6 +198,7 @@ class CheckpointManager:
         final = self.folder.checkpoints / f"{self._number:06d}"
         write = Write(final, writers.rank, comm.size * writers.parts_per_worker)
         if writers.rank == 0:
+            write.metadata[MODEL_FILE] = self._describe_model()
             with write.recording_failure():
                 files[MODEL_FILE] = self._select_model_tensors(self.folder)
             write.content = self._describe(progress, comm.size, plan["replicated"])

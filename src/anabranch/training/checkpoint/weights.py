@@ -3,6 +3,7 @@
 Nothing here writes to the run or locks it. All files are opened at once, so training may delete them meanwhile.
 """
 
+import copy
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -54,6 +55,8 @@ class StoredWeights:
         is_sharded: Whether processes that shard the model have written it.
         is_common: Whether they are the weights that the workers share, and not those of one worker.
         specs: The dtype and the shape of each tensor.
+        metadata: The texts in the header of the model file.
+        first_worker: The weights in that file, which `metadata` describes, if they are not these.
     """
 
     def __init__(self, source: Path, step: int | None = None) -> None:
@@ -62,10 +65,13 @@ class StoredWeights:
         self.is_sharded = False
         self.is_common = False
         self.specs: dict[str, TensorSpec] = {}
+        self.metadata: dict[str, str] = {}
+        self.first_worker: StoredWeights | None = None
         self._copies: dict[str, list[_Flat]] = {}  # The tensor is the mean of these.
 
     def add_file(self, file: TensorFile, prefix: str = "", only: Sequence[str] | None = None) -> None:
         """Add the tensors in `file` whose names begin with `prefix`, or `only` those with the given names."""
+        self.metadata = self.metadata or (file.metadata if only is None else {})
         for key, spec in file.specs.items():
             name = key.removeprefix(prefix)
             if key.startswith(prefix) and (only is None or name in only):
@@ -75,6 +81,12 @@ class StoredWeights:
         """Add or replace the tensor `name`, which is the mean of the `copies`."""
         self.specs[name] = spec
         self._copies[name] = copies
+
+    def copy(self) -> "StoredWeights":
+        """Return these weights as an object to which no later `add` applies."""
+        copied = copy.copy(self)
+        copied.specs, copied._copies = dict(self.specs), dict(self._copies)
+        return copied
 
     def add_ties(self, module: nn.Module) -> None:
         """Give every name of a parameter that `module` has under several names the value of its first name."""
@@ -217,6 +229,7 @@ class _CheckpointReader:
             shapes = {name: p.shape for name, p in module.named_parameters() if p.requires_grad}
             layout = self._sharding or RowOffsets.divide(shapes, 1)
             if self._sharding or self._has_layout(layout, model):
+                weights.first_worker = None if self._sharding else weights.copy()
                 self._add_parameters(weights, layout, keys, workers)
             else:
                 weights.is_common = False
@@ -285,8 +298,8 @@ class _CheckpointReader:
             for part in range(layout.parts):
                 start = ends[part]
                 ends[part] += layout.get_shape(part, index).numel()
-                for copy, parts in zip(copies, vectors, strict=True):
-                    copy += _cut(parts[part], start, ends[part])
+                for flat, parts in zip(copies, vectors, strict=True):
+                    flat += _cut(parts[part], start, ends[part])
             weights.add(name, TensorSpec(dtype, shape), copies)
         if ends != [sum(each.stop for each in vector) for vector in vectors[0]]:
             raise CheckpointError(f"The weights in {self._checkpoint} do not fit the model. Let the run finish.")

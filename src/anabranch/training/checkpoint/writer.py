@@ -55,6 +55,7 @@ class Write:
 
     Attributes:
         content: The content of `state.json` without the checksums. Rank 0 sets it before it writes.
+        metadata: The texts for the header of a file, by its name.
         seconds: Duration of the write, once it has ended in the background.
         began_at: The time since 1970 of the state.
     """
@@ -63,6 +64,7 @@ class Write:
         self.final, self._rank, self._ranks = final, rank, ranks
         self._partial = final.with_name(f".{final.name}.partial")
         self.content: dict[str, Any] = {}
+        self.metadata: dict[str, dict[str, str]] = {}
         self.seconds = 0.0
         self.began_at = time.time()
         self._outcome = Outcome(files={}, published=False, problem="", is_cause=False)
@@ -90,7 +92,7 @@ class Write:
                 make_folder(self._partial)
             while files and not self._outcome["problem"]:
                 name = next(iter(files))
-                write_tensors(self._partial / name, files.pop(name))
+                write_tensors(self._partial / name, files.pop(name), self.metadata.get(name) or None)
                 self._outcome["files"][name] = compute_checksum(self._partial / name)
 
     def start(self, files: Files) -> None:

@@ -119,6 +119,11 @@ class ModelDescription:
         return cls("function", name=text)
 
     @property
+    def is_user_module(self) -> bool:
+        """Whether the user's code defines the model."""
+        return self.kind in ("function", "object")
+
+    @property
     def is_built_in(self) -> bool:
         """Whether the model is a built-in DBN, MLP or CNN. Any other model is trained like a user's module."""
         return self.kind in (*LAYERED, *ARCHITECTURES)
