@@ -170,6 +170,12 @@ def test_evaluation_holds_large_logits_one_batch_at_a_time_and_says_so(monkeypat
     assert result.metrics["tokens"] == 4 * (TOKEN_LABELS >= 0).sum()
 
 
+def test_metric_that_is_no_mean_over_tokens_is_not_averaged_over_batches(monkeypatch):
+    monkeypatch.setattr(measures, "MAX_OUTPUT_BYTES", 1000)
+    result = train(LanguageModel(), TEXTS, test=TEXTS * 4, metrics={"spread": lambda out, _: out["logits"].norm()})
+    assert result.metrics["spread"] is None
+
+
 def test_batch_without_labeled_tokens_does_not_count_as_divergence():
     items = TEXTS[:2] + [item | {"labels": torch.full((6,), -100)} for item in TEXTS[2:]]
     result = train(LanguageModel(), items, test=items)
@@ -402,12 +408,17 @@ def test_regression_is_trained_on_the_own_loss():
     [
         (lambda: LossOrLogits(lambda _, z, y: F.cross_entropy(z, y, reduction="none")), "returns no scalar loss"),
         (lambda: LossOrLogits(lambda _, z, y: F.cross_entropy(z, y, torch.ones(3))), "fails when it is called with"),
-        (lambda: nn.Sequential(nn.Linear(4, 2), WithPenalty()), "returns a scalar beside its logits"),
     ],
 )
-def test_possible_loss_that_is_not_trained_on_gets_a_notice(build, expected):
-    with pytest.warns(Notice, match=expected):
+def test_own_loss_that_cannot_be_used_is_refused_unless_another_is_passed(build, expected):
+    with pytest.raises(UsageError, match=expected):
         train(build(), (FEATURES, RARE))
+    assert train(build(), (FEATURES, RARE), loss=F.cross_entropy).test_loss > 0
+
+
+def test_possible_loss_that_is_not_trained_on_gets_a_notice():
+    with pytest.warns(Notice, match="returns a scalar beside its logits"):
+        train(nn.Sequential(nn.Linear(4, 2), WithPenalty()), (FEATURES, RARE))
 
 
 class WithPenalty(nn.Module):

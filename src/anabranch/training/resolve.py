@@ -209,6 +209,12 @@ def _compare_parts(run: ResolvedRun, module: nn.Module) -> ResolvedRun:
     size = min(run.training.batch // plan.accumulate, parallel.microbatch_size or run.training.batch)
     loss = run.user_objects.loss or LOSSES[plan.outputs]
     finding = compare_minibatches(module, loss, run.dataset.train, plan.counter, size)
+    if finding.difference and not (parallel.join or is_checked()) and plan.accumulate < run.workers:
+        raise UsageError(
+            f"{finding.difference} So {flag('split_batches')} would change the result. Use a loss that is a mean over "
+            f"its examples, or {flag('accumulate', run.workers)} so that each worker takes whole minibatches, or "
+            f"remove {flag('split_batches')}."
+        )
     return replace(run, training=replace(phase, plan=replace(plan, finding=finding)))
 
 

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, cast
 
@@ -11,6 +12,7 @@ from torch.nn import functional as F
 
 from anabranch.data import Examples
 from anabranch.data.lazy.lazy_dataset import LazyExamples
+from anabranch.errors import UsageError
 from anabranch.models import DBN
 from anabranch.models.modes import evaluating
 from anabranch.models.rbm import bernoulli
@@ -24,6 +26,9 @@ from anabranch.utils.portable import choose_sum_dtype
 from anabranch.utils.torch_compat import tree_leaves, tree_map, tree_map_only
 
 EVAL_BATCH_SIZE = 2000  # examples in one forward pass of a built-in model
+
+_MEAN_TOLERANCE = 1e-3
+_EXACT_METRIC = "For an exact value, pass an object with reset, update and compute."
 
 Metric = Callable[[Any, Tensor], Any]
 """Function that maps the outputs and targets of all examples to a number or a one-element tensor."""
@@ -90,6 +95,9 @@ def compute_metric(
     A metric with `reset`, `update` and `compute` is updated batch by batch instead. Sequences of different lengths are
     padded. If the outputs of a `ModelLoss` per token exceed `MAX_OUTPUT_BYTES` or cannot be joined, the metric is
     averaged over the batches. `report` receives the end of a sentence about the metric in the last two cases.
+
+    Raises:
+        UsageError: The metric would have to be averaged, but is no mean.
     """
     pending, mean, reason = list[ScoredBatch](), WeightedMean(), ""
     rows, row_bytes = 0, 0.0
@@ -98,7 +106,10 @@ def compute_metric(
     def average_pending() -> None:
         while pending:
             if (part := pending.pop(0)).count and part.targets is not None:
-                mean.add(float(metric(part.output, part.targets)), part.count)
+                value = float(metric(part.output, part.targets))
+                if not mean.count:
+                    _check_is_mean(metric, part, value)
+                mean.add(value, part.count)
 
     with evaluating(network), torch.no_grad():
         if stateful is not None:
@@ -132,10 +143,26 @@ def compute_metric(
             value = mean.value
     if reason:
         report(
-            f"is computed per batch and averaged over tokens, because the outputs of the test set {reason}. That is "
-            "wrong for a metric such as F1. For an exact value, pass an object with reset, update and compute."
+            f"is computed per batch and averaged over tokens, because the outputs of the test set {reason}. "
+            f"{_EXACT_METRIC}"
         )
     return value if math.isfinite(value) else None
+
+
+def _check_is_mean(metric: Metric, batch: ScoredBatch, value: float) -> None:
+    """Raise if the `value` of `metric` on `batch` is not the mean of its values on the halves, as with F1."""
+    y, mean = cast(Tensor, batch.targets), WeightedMean()
+    with suppress(Exception):  # The outputs may have any layout, and the metric may raise anything.
+        for rows in torch.arange(len(y)).tensor_split(2):
+            half = tree_map_only(
+                Tensor, lambda x, rows=rows: x[rows] if x.shape[:1] == y.shape[:1] else x, batch.output
+            )
+            if count := int((y[rows, batch.shift :] != IGNORED_LABEL).sum()):
+                mean.add(float(metric(half, y[rows])), count)
+    if mean.count == batch.count and abs(mean.value - value) > _MEAN_TOLERANCE * abs(value):
+        raise UsageError(
+            f"It is no mean over tokens, and the outputs cannot be passed to it at once. {_EXACT_METRIC}".rstrip(".")
+        )
 
 
 def _join_batches(batches: list[ScoredBatch], report: Callable[[str], None]) -> tuple[Any, Tensor] | None:

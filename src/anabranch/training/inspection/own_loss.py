@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from anabranch.data import Dataset
 from anabranch.data.lazy.columns import Columns
 from anabranch.data.tensors import batch_to_device
+from anabranch.errors import UsageError
 from anabranch.models.trial import leaving_no_trace
 from anabranch.objectives import Loss
 from anabranch.objectives.model_loss import ModelLoss, call_module, logits_cross_entropy, logits_of, loss_of
@@ -93,7 +94,7 @@ def choose_loss(
     if "labels" in columns.names and not isinstance(plain, Tensor) and (labeled is _FAILED or plain is _FAILED):
         return ModelLoss(loss)  # The checks then report what is wrong with the call that includes the labels.
     if loss is None and plain is not _FAILED and (dataset.targets or not train.has_targets):
-        _warn_of_unused_loss(name, plain, labeled if "labels" in columns.names else plain)
+        _check_unused_loss(name, plain, labeled if "labels" in columns.names and not weighted else plain)
     return logits_cross_entropy if loss is None and not dataset.targets and logits_of(plain) is not plain else loss
 
 
@@ -102,17 +103,21 @@ def _own_loss_or(fallback: Loss, output: Any, targets: Tensor) -> Tensor:
     return fallback(output, targets) if own_loss is None else own_loss
 
 
-def _warn_of_unused_loss(name: str, plain: Any, labeled: Any) -> None:
-    """Warn if the outputs without and with labels suggest a loss, although the built-in one will be used."""
+def _check_unused_loss(name: str, plain: Any, labeled: Any) -> None:
+    """Raise if the outputs without and with labels show a loss that cannot be used, and warn if they suggest one."""
     if loss_of(plain) is not None and logits_of(plain) is not plain:
-        problem, remedy = "returns a scalar beside its logits", "If that is an auxiliary loss, pass a loss that adds it"
-    elif labeled is _FAILED:
+        notice(
+            f"{name} returns a scalar beside its logits, and is trained on the built-in loss alone. If that is an "
+            "auxiliary loss, pass a loss that adds it."
+        )
+        return
+    if labeled is _FAILED:
         problem, remedy = "fails when it is called with labels", "To train on its own loss, fix that call"
     elif _get_shapes(labeled) != _get_shapes(plain):
         problem, remedy = "returns no scalar loss when it gets labels", "To train on its own loss, return the mean"
     else:
         return
-    notice(f"{name} {problem}, and is trained on the built-in loss alone. {remedy}.")
+    raise UsageError(f"{name} {problem}. {remedy}. Otherwise pass a loss, such as torch.nn.functional.cross_entropy.")
 
 
 def _get_shapes(output: Any) -> list[torch.Size]:

@@ -24,10 +24,14 @@ _LEAST_WITH_BATCH_NORM = 4  # It needs two examples, and a batch of an epoch may
 
 
 class PartFinding(NamedTuple):
-    """The way in which a minibatch's `parts` add up, and the `warning` that is due if one is cut all the same."""
+    """The way in which a minibatch's `parts` add up, and the `warning` that is due if one is cut all the same.
+
+    `difference` describes a measured one between a minibatch and its parts.
+    """
 
     parts: Parts = Parts.UNKNOWN
     warning: str = ""
+    difference: str = ""
 
 
 def count_least_examples(module: nn.Module) -> int:
@@ -73,6 +77,7 @@ def compare_minibatches(
         Parts.DIFFERENT,
         f"{comparison.describe()} Use a loss that is a mean over its examples, or {flag('accumulate')} at least one "
         "minibatch for each site, so that they take whole ones.",
+        comparison.describe(),
     )
 
 
