@@ -89,7 +89,7 @@ def test_binary_losses_apply_a_final_sigmoid_once(loss):
     assert_same_result(fit(Ending(lambda _, z: z.sigmoid()), ONE_HOT, loss=loss), expected)
 
 
-def test_stored_run_is_evaluated_and_predicts_with_its_own_probabilities(tmp_path, monkeypatch):
+def test_stored_run_is_evaluated_and_predicts_with_its_own_probabilities(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     source = "from torch import nn\nplain = lambda: nn.Sequential(nn.Linear(64, 10))\n"
@@ -97,6 +97,8 @@ def test_stored_run_is_evaluated_and_predicts_with_its_own_probabilities(tmp_pat
     for name in ("plain", "soft"):
         assert not main(["train", "--model", f"final_nets:{name}", "--epochs", "2", "--out", name])
         assert not main(["evaluate", name, "--json", f"{name}.json", "--predictions", f"{name}.csv"])
+        assert not main(["export", name])
+        assert ("to probabilities [batch" in capsys.readouterr().out) == (name == "soft")
     losses = [json.loads((tmp_path / f"{name}.json").read_text())["loss"] for name in ("plain", "soft")]
     assert losses[1] == pytest.approx(losses[0], rel=1e-4)
     tables = [np.loadtxt(f"{name}.csv", delimiter=",", skiprows=1, usecols=2) for name in ("plain", "soft")]

@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from anabranch.api.loading import TrainedRun, get_raw_input_dtype
+from anabranch.api.loading import TrainedRun, find_run_outputs, get_raw_input_dtype
 from anabranch.data import DataRecord, Examples, Preparation
 from anabranch.data.tables.encoding import Encoder, is_typed
 from anabranch.errors import AnabranchError, UsageError, flag
@@ -149,6 +149,16 @@ def _make_example_ids(network: nn.Module, data_note: DataRecord, dtype: torch.dt
     examples = data_note.preparation.scaling.apply(Examples(torch.ones(2, data_note.fingerprint.features)))
     examples = replace(examples, shape=find_input_shape(network, examples, data_note.preparation.shape, dtype))
     return examples.take(torch.arange(2), dtype).x
+
+
+def returns_probabilities(trained: TrainedRun) -> bool:
+    """Return whether the run's network is a user's module that ends in a softmax or a sigmoid."""
+    if trained.network is None or not trained.config.model.description.is_user_module:
+        return False
+    if (data_note := trained.folder.read_data_record()) is None or data_note.preparation is None:
+        return False
+    examples = data_note.preparation.scaling.apply(Examples(torch.ones(2, data_note.fingerprint.features)))
+    return find_run_outputs(trained.config, trained.network, examples) != trained.config.model.outputs
 
 
 def _check_packages() -> None:

@@ -174,13 +174,14 @@ def fit(
     each layer, and fine-tuning uses default hyperparameters.
 
     Args:
-        model: A module that maps a batch to logits [batch, classes], or to the outputs that `loss` expects. Or the name
-            of a built-in model: "mlp", "cnn" and "dbn" are sized to fit the data, and "mlp:784-500-10" lists the layer
-            sizes. "module:function" names a function that returns a module. "gpt", "transformer:SIZES", a parameter
-            count such as "7B", and "hf:NAME" are language models, for which `data` is the path of a text file, or
-            token ids: a `.npy` or `.bin` file, a folder of them, or an array such as a `numpy.memmap`. If a module's
-            `forward` takes `labels` and returns a loss, as in transformers, that loss is minimized. The output may be
-            an object or a mapping with `logits`.
+        model: A module that maps a batch to logits [batch, classes], or to the outputs that `loss` expects. It may end
+            in a softmax or a sigmoid, and is then trained on those probabilities. Or the name of a built-in model:
+            "mlp", "cnn" and "dbn" are sized to fit the data, and "mlp:784-500-10" lists the layer sizes.
+            "module:function" names a function that returns a module. "gpt", "transformer:SIZES", a parameter count such
+            as "7B", and "hf:NAME" are language models, for which `data` is the path of a text file, or token ids: a
+            `.npy` or `.bin` file, a folder of them, or an array such as a `numpy.memmap`. If a module's `forward` takes
+            `labels` and returns a loss, as in transformers, that loss is minimized. The output may be an object or a
+            mapping with `logits`.
         data: Training data: a pair (features, targets) of arrays or tensors, a data frame, a torch `Dataset` or
             `DataLoader`, an `anabranch.Dataset`, the name of a built-in dataset ("digits", "mnist"), or the path of a
             table, an array file or a folder of images. Features are converted to floating point unless the module
@@ -328,7 +329,8 @@ def fit(
         scale: Feature scaling: "none", "minmax" (to [0, 1]), "standard" (zero mean, unit variance), "robust" (like
             "standard", but corrects the columns of a table for skew and outliers) or "auto". For a
             module that you pass, "auto" leaves the features unchanged, except that pixel values and other large
-            integers are scaled to [0, 1]. For a named model it chooses a scaling that suits the model.
+            integers are scaled to [0, 1], unless the module scales them itself. For a named model it chooses a scaling
+            that suits the model.
         labels: Location of the labels in a data file: a column name, "first", "last" or the name of an array. Pass
             "none" for a table without labels. Default: detected from the names in the file.
         target: Column to predict in a file or data frame. Unlike with `labels`, an integer column with more than 20
@@ -383,6 +385,7 @@ def fit(
     Raises:
         UsageError: An argument is invalid, or two arguments cannot be combined.
         DataError: The data is corrupt or inconsistent.
+        CheckpointError: The run in `out` is damaged, or the module has changed since that run trained it.
         DivergedError: The loss or the weights became infinite or NaN.
         RankFailed: Another rank raised an exception of some other type.
         Interrupted: A signal stopped training, and a checkpoint was written to `out`.

@@ -15,6 +15,7 @@ from anabranch.api.export import (
     export_onnx,
     generate_loading_code,
     get_exportable_network,
+    returns_probabilities,
 )
 from anabranch.api.language import export_pretrained, generate_language_loading_code, is_exported_as_folder
 from anabranch.api.loading import TrainedRun, get_raw_input_dtype, load_preprocessing, load_trained_run
@@ -145,6 +146,8 @@ def _describe_export(trained: TrainedRun, path: Path, file_format: Format, raw: 
     outputs = "logits [batch, classes]" if trained.network is not None else "top-layer activations [batch, units]"
     if trained.output_name == "predictions":
         outputs = "predictions [batch, outputs]"
+    elif returns_probabilities(trained):
+        outputs = "probabilities [batch, classes]"
     details = _describe_raw_inputs(trained, raw) if raw else _describe_scaled_inputs(trained, file_format)
     return [
         f"{trained.config.model.model} as {file_format} in {path}",
