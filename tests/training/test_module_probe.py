@@ -101,6 +101,20 @@ def test_same_function_resumes(tmp_path, trained, resumed):
     assert fit(Network(resumed), tmp_path, resume=True, epochs=3).summary["tasks"][0]["epochs"] == 3
 
 
+def test_synthetic_ids_stay_within_the_table_of_each_column(tmp_path):
+    def build(function):
+        class Columns(Network):
+            def forward(self, x):
+                return self.last(function(self.table.weight[:1][x[:, 0]] + self.table(x[:, 1] - 1)))
+
+        return Columns()
+
+    ids = torch.stack([IDS[:, 0] * 0, IDS[:, 1] + 1], 1)
+    fit(build(torch.relu), tmp_path, ids)
+    with pytest.raises(CheckpointError, match="has changed"):
+        fit(build(torch.tanh), tmp_path, ids, resume=True)
+
+
 def test_dropout_in_evaluation_hides_no_edit(tmp_path):
     fit(Network(lambda _, h: F.dropout(h.relu())), tmp_path)
     with pytest.raises(CheckpointError, match="has changed"):

@@ -33,6 +33,7 @@ from anabranch.models.trial import leaving_no_trace, without_compiling
 from anabranch.objectives.model_loss import ModelLoss, call_module, logits_of
 from anabranch.objectives.probabilities import to_log_probabilities
 from anabranch.seeding import private_generators
+from anabranch.training.inspection.input_types import check_lookup
 from anabranch.types import Batch
 from anabranch.utils.torch_compat import get_buffer_table, is_persistent, tree_leaves
 
@@ -49,6 +50,7 @@ _NOISE_FACTOR = 10
 class _Input:
     """The description of a synthetic tensor, whose values are uniform from `low` to `high`.
 
+    Integers have these bounds for each column.
     Its `role` is "single" for a module's only input, "positional", "labels", or "keyword" with that `name`.
     """
 
@@ -56,12 +58,12 @@ class _Input:
     name: str
     dtype: str
     shape: Sequence[int]
-    low: float
-    high: float
+    low: float | list[int]
+    high: float | list[int]
     is_integral: bool
 
     def draw(self, rng: np.random.RandomState, float_dtype: torch.dtype) -> Tensor:
-        values = rng.uniform(self.low, self.high + self.is_integral, self.shape)
+        values = rng.uniform(self.low, np.add(self.high, self.is_integral), self.shape)
         if self.is_integral:
             values = np.floor(values)
         if self.is_integral and len(self.shape) == 1:  # Lengths of sequences may have to be sorted.
@@ -74,15 +76,13 @@ def _describe_input(role: str, name: str, x: Tensor, size: int, *, has_ids: bool
     """Describe batches of `size` examples whose values a module accepts if it accepts those of the examples `x`."""
     values = x.double().reshape(-1, x.shape[-1] if x.ndim > 1 else 1)
     is_integral = has_ids or not x.is_floating_point()
-    if x.dtype == torch.uint8 and x.ndim > 2:  # images
-        low, high = 0.0, float(values.max())
-    elif is_integral:  # Each column may index a table of its own.
-        high = max(1.0, math.floor(values.amax(0).min()))
-        low = min(high - 1, max(0.0, math.ceil(values.amin(0).max())))
-    else:
-        high = 2.0 ** round(math.log2(2 * float(values.square().mean().sqrt()) or 1))
-        low = -high if values.min() < 0 else 0.0
-    return _Input(role, name, str(x.dtype).removeprefix("torch."), [size, *x.shape[1:]], low, high, is_integral)
+    layout = role, name, str(x.dtype).removeprefix("torch."), [size, *x.shape[1:]]
+    # The bounds are rounded to powers of two, because a column may hold the same private token in all examples.
+    if is_integral:  # Each column may index a table of its own, from 0 or from 1.
+        highs = [2 ** ((max(0, int(most)) + 1).bit_length() - 1) - 1 for most in values.amax(0).tolist()]
+        return _Input(*layout, (values.amin(0) >= 1).long().tolist(), highs, is_integral)
+    high = 2.0 ** round(math.log2(2 * float(values.square().mean().sqrt()) or 1))
+    return _Input(*layout, -high if values.min() < 0 else 0.0, high, is_integral)
 
 
 def _describe_inputs(train: Examples, dtype: torch.dtype) -> list[_Input]:
@@ -115,6 +115,7 @@ class _WithoutDropout(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if getattr(func, "__name__", "").rstrip("123d_").endswith("dropout") and args:
             return args[0]
+        check_lookup(func, args)
         result = func(*args, **kwargs or {})
         if isinstance(result, Tensor) and result.is_floating_point():
             if result.itemsize < torch.float32.itemsize:
@@ -162,7 +163,7 @@ class ModuleProbe:
     def __init__(self, module: nn.Module, train: Examples, dtype: torch.dtype) -> None:
         self._module = module
         self._inputs = list[_Input]()
-        with suppress(RuntimeError, ValueError):  # An input may be empty or complex.
+        with suppress(RuntimeError, ValueError, IndexError, OverflowError):  # An input may be empty, or not finite.
             self._inputs = _describe_inputs(train, dtype)
         self._unsaved = [
             (table, name, value.detach().to("cpu", copy=True) if isinstance(value, Tensor) else value)

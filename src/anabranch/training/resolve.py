@@ -157,7 +157,8 @@ def _resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObj
         run = _follow_final_activation(run, meta_model)
         is_dense = run.model.is_language_model  # Its windows of text are never padded.
         counter = None if is_dense else find_label_counter(meta_model, run.user_objects.loss, run.dataset)
-        run = replace(run, training=replace(run.training, plan=replace(run.training.plan, counter=counter)))
+        phase = cast(Phase[Supervision], run.training)
+        run = replace(run, training=replace(phase, plan=replace(phase.plan, counter=counter)))
         run = _compare_parts(run, meta_model)
     run = _prepare_kernels(run, meta_model)
     return replace(

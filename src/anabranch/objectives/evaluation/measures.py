@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, cast
 
 import torch
@@ -152,11 +153,13 @@ def compute_metric(
 def _check_is_mean(metric: Metric, batch: ScoredBatch, value: float) -> None:
     """Raise if the `value` of `metric` on `batch` is not the mean of its values on the halves, as with F1."""
     y, mean = cast(Tensor, batch.targets), WeightedMean()
+
+    def select(rows: Tensor, x: Tensor) -> Tensor:
+        return x[rows] if x.shape[:1] == y.shape[:1] else x
+
     with suppress(Exception):  # The outputs may have any layout, and the metric may raise anything.
         for rows in torch.arange(len(y)).tensor_split(2):
-            half = tree_map_only(
-                Tensor, lambda x, rows=rows: x[rows] if x.shape[:1] == y.shape[:1] else x, batch.output
-            )
+            half = tree_map_only(Tensor, partial(select, rows), batch.output)
             if count := int((y[rows, batch.shift :] != IGNORED_LABEL).sum()):
                 mean.add(float(metric(half, y[rows])), count)
     if mean.count == batch.count and abs(mean.value - value) > _MEAN_TOLERANCE * abs(value):

@@ -74,9 +74,7 @@ class InputTrace(TorchFunctionMode):
         traced = [x for x in tensors if id(x) in self._inputs]
         if func in _LOOKUPS and traced and traced[0] is tensors[0]:
             self.looked_up = True
-        if func is F.embedding and bool(((args[0] < 0) | (args[0] >= len(args[1]))).any()):
-            # On a GPU, the lookup itself would invalidate the CUDA context.
-            raise IndexError("Embedding index out of range: an input id is negative or exceeds the last row.")
+        check_lookup(func, args)
         result = func(*args, **(kwargs or {}))
         if isinstance(result, Tensor) and result.dtype in _INDEX_DTYPES:
             self.made_integers |= any(x.is_floating_point() for x in tensors)
@@ -94,6 +92,12 @@ class InputTrace(TorchFunctionMode):
                 outputs = [x for x in tree_leaves(result) if isinstance(x, Tensor) and x.dtype != torch.bool]
                 self._inputs |= {id(x): x for x in outputs if x.dtype == traced[0].dtype or name in _KEEP_VALUES}
         return result
+
+
+def check_lookup(func: Any, args: Any) -> None:
+    """Raise if `func` is an embedding, and an id in its `args` has no row. On a GPU, that would end the process."""
+    if func is F.embedding and bool(((args[0] < 0) | (args[0] >= len(args[1]))).any()):
+        raise IndexError("Embedding index out of range: an input id is negative or exceeds the last row.")
 
 
 @contextmanager
