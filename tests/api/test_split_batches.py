@@ -473,10 +473,17 @@ def test_loss_that_compares_examples_keeps_whole_minibatches_and_its_result(plac
 @pytest.mark.parametrize(
     ("loss", "cause"), [(nn.MSELoss(), None), (nn.MSELoss(reduction="sum"), "a sum"), (compare_neighbors, "compares")]
 )
-def test_loss_whose_parts_do_not_add_up_gets_a_notice_if_a_minibatch_is_cut(loss, cause, recwarn):
-    anabranch.fit(Model(), DATA, **COMMON | RECIPE | {"loss": loss, "max_steps": 2}, workers=2, split_batches=True)
+def test_loss_whose_parts_do_not_add_up_gets_a_notice_if_a_minibatch_is_cut(loss, cause, relay, recwarn):
+    recipe = RECIPE | {"loss": loss, "max_steps": 2, "strategy": "allreduce", "start_sites": 2}
+    finish(start_job(relay, {"a": Site(), "b": Site()}, recipe, loss=loss))
     messages = [str(each.message) for each in recwarn if "its parts" in str(each.message)]
-    assert [cause in message for message in messages] == ([True] if cause else [])
+    assert {cause in message for message in messages} == ({True} if cause else set())
+
+
+@pytest.mark.parametrize(("loss", "cause"), [(nn.MSELoss(reduction="sum"), "a sum"), (compare_neighbors, "compares")])
+def test_workers_refuse_to_cut_a_minibatch_whose_parts_do_not_add_up(loss, cause):
+    with pytest.raises(UsageError, match=f"{cause}.*would change the result"):
+        anabranch.fit(Model(), DATA, **COMMON | RECIPE | {"loss": loss}, workers=2, split_batches=True)
 
 
 @pytest.mark.parametrize("option", ["", "--weight-by-examples"])

@@ -114,17 +114,6 @@ def test_what_cannot_be_split_is_refused(options, message):
         fit(split_batches=True, **{"workers": 2} | options)
 
 
-def test_loss_that_compares_examples_is_split_only_into_whole_minibatches():
-    def train(**options):
-        torch.manual_seed(0)
-        options |= {"loss": lambda output, y: (output - y).mean().square(), "split_batches": True, "progress": False}
-        return anabranch.fit(nn.Linear(4, 1).double(), (DATA[0][:192], DATA[1][:192]), test=DATA, **RECIPE | options)
-
-    with pytest.raises(UsageError, match="would change the result"):
-        train(workers=2)
-    assert_same_model(train(workers=2, accumulate=2), train(accumulate=2))
-
-
 def fit_site(address, name, **options):
     return fit(join=address, site=name, strategy="allreduce", split_batches=True, **options)
 
