@@ -89,6 +89,11 @@ def test_binary_losses_apply_a_final_sigmoid_once(loss):
     assert_same_result(fit(Ending(lambda _, z: z.sigmoid()), ONE_HOT, loss=loss), expected)
 
 
+def test_transform_leaves_out_the_output_layer_with_its_activation():
+    module = nn.Sequential(nn.Linear(4, 7), nn.ReLU(), nn.Linear(7, 3), nn.Softmax(1))
+    assert fit(module).predictor.transform(X).shape == (len(X), 7)
+
+
 def test_stored_run_is_evaluated_and_predicts_with_its_own_probabilities(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)

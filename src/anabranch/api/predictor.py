@@ -193,7 +193,11 @@ class Predictor:
                 "transform cannot find the last hidden layer of a model that is not a torch.nn.Sequential. Call that "
                 "layer of your module directly."
             )
-        hidden = self.model if isinstance(self.model, DBN) else nn.Sequential(*list(self.model)[:-1])
+        hidden: nn.Module = self.model
+        if isinstance(self.model, nn.Sequential):
+            *layers, last = self.model
+            has_activation = self.classifies and isinstance(last, nn.Softmax | nn.LogSoftmax | nn.Sigmoid)
+            hidden = nn.Sequential(*(layers[:-1] if has_activation else layers))
         encoder = replace(self, model=hidden, classifies=False, preparation=replace(self.preparation, targets=None))
         return encoder._compute_outputs(rows)
 
