@@ -195,6 +195,7 @@ def test_modules_and_optimizers():
     assert (len(list(shallow.parameters())), len(list(norm.parameters()))) == (0, 2)
     norm.register_forward_hook(print)
     assert torch_compat.list_module_hooks(norm) == [print]
+    assert [hook for table in torch_compat.get_forward_hook_tables(norm) for hook in table.values()] == [print]
     optimizer = torch.optim.SGD(norm.parameters())
     assert (torch_compat.supports_step_hooks(optimizer), torch_compat.has_step_hooks(optimizer)) == (True, False)
     optimizer.register_step_post_hook(print)

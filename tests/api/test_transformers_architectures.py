@@ -162,3 +162,11 @@ def test_two_workers_resume_exactly_and_the_model_can_be_saved(name, tmp_path):
     torch.testing.assert_close(loaded(**batch).logits, logits)
     assert not torch.allclose(build(name, noise=True)[0].eval()(**batch).logits, logits)
     assert not torch.equal(whole.model.train()(**batch).logits, logits), "dropout must be on in this test"
+
+
+@pytest.mark.slow
+def test_trial_passes_do_not_multiply_the_hidden_states():
+    model, items = build("llama", noise=False)
+    model.config.output_hidden_states = True
+    anabranch.fit(model, items, test=items, epochs=1, batch_size=2, progress=False)
+    assert len(model(items[0]["input_ids"][None]).hidden_states) == model.config.num_hidden_layers + 1

@@ -9,12 +9,12 @@ from torch import nn
 from anabranch.models.contents import keep_attributes, keep_contents
 from anabranch.models.modes import fixed_noise
 from anabranch.models.state import is_quantized, preserving
-from anabranch.utils.torch_compat import is_compiler_loaded
+from anabranch.utils.torch_compat import get_forward_hook_tables, is_compiler_loaded
 
 
 @contextmanager
 def leaving_no_trace(module: nn.Module, *owners: object, on_host: bool = False) -> Iterator[None]:
-    """Restore the tensors, modes and attributes of `module`, and the random state, when the block exits.
+    """Restore the tensors, modes, attributes and forward hooks of `module`, and the random state, after the block.
 
     That includes what `keep_contents` finds in its attributes, and in those of the `owners`. Quantized layers are left
     to themselves. `on_host` is that of `preserving`.
@@ -25,9 +25,17 @@ def leaving_no_trace(module: nn.Module, *owners: object, on_host: bool = False) 
         for part in module.modules():
             if not is_quantized(part):
                 keep_attributes(part, undo, seen)
+                for hooks in get_forward_hook_tables(part):
+                    undo.callback(_remove_new_hooks, hooks, set(hooks))
         for owner in owners:
             keep_contents(vars(owner), undo, seen)
         yield
+
+
+def _remove_new_hooks(hooks: dict[int, object], known: set[int]) -> None:
+    """Remove what a pass has added to `hooks`. transformers would add it again, once its flag has been restored."""
+    for key in hooks.keys() - known:
+        del hooks[key]
 
 
 @contextmanager

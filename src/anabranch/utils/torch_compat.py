@@ -247,6 +247,11 @@ def list_module_hooks(module: nn.Module) -> list[Callable[..., Any]]:
     return [hook for table in tables for hook in table.values()]
 
 
+def get_forward_hook_tables(module: nn.Module) -> tuple[dict[int, Any], ...]:
+    """Return the dictionaries that hold the hooks which run before and after the `forward` of `module`."""
+    return module._forward_pre_hooks, module._forward_hooks
+
+
 def supports_step_hooks(optimizer: object) -> bool:
     """Return whether step hooks can be registered. A subclass that skips `Optimizer.__init__` only has the methods."""
     return hasattr(optimizer, "_optimizer_step_pre_hooks")
