@@ -47,10 +47,10 @@ def before_writing(monkeypatch):
     """A list of functions that are called with the path of each tensor file of a checkpoint before it is written."""
     hooks, write = [], checkpoint_writer.write_tensors
 
-    def write_tensors(path, tensors):
+    def write_tensors(path, tensors, metadata):
         for hook in hooks:
             hook(path)
-        write(path, tensors)
+        write(path, tensors, metadata)
 
     monkeypatch.setattr(checkpoint_writer, "write_tensors", write_tensors)
     return hooks
