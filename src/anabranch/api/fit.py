@@ -118,6 +118,7 @@ def fit(
     keep: KeepPolicy = "last",
     validation_fraction: float | None = None,
     test_fraction: float = 0.2,
+    holdout: Literal["auto", "random"] = "auto",
     scale: Scale = "auto",
     labels: str | None = None,
     target: str | None = None,
@@ -326,6 +327,9 @@ def fit(
             Default: 0.1.
         test_fraction: Fraction of `data` that is held out for testing, if there is no separate test set. With 0, all
             examples train, and the test scores are theirs.
+        holdout: How the test and validation examples are chosen. "auto" keeps copies and groups, such as patients,
+            together, and holds out the latest rows of a table in the order of its dates. It also leaves copies of
+            training examples out of `test`. "random" draws single examples.
         scale: Feature scaling: "none", "minmax" (to [0, 1]), "standard" (zero mean, unit variance), "robust" (like
             "standard", but corrects the columns of a table for skew and outliers) or "auto". For a
             module that you pass, "auto" leaves the features unchanged, except that pixel values and other large

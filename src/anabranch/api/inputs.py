@@ -43,7 +43,13 @@ from anabranch.training.config.kinds import JOB_TOPICS
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.schema import Config
 from anabranch.training.initial_weights import is_needed, open_source_run
-from anabranch.training.inputs.data import log_dataset, make_config_id_finder, with_validation
+from anabranch.training.inputs.data import (
+    is_run_data,
+    log_dataset,
+    make_config_id_finder,
+    read_source_plan,
+    with_validation,
+)
 from anabranch.training.inputs.partitions import (
     check_one_worker_per_process,
     check_partitioned,
@@ -250,6 +256,7 @@ class FitInputs:
             any_targets=any_targets,
             classes=config.data.listed_classes if takes_classes else None,
             shared=self.data_note.preparation if self.data_note else self.shared,
+            source=read_source_plan(config),
         )
         dataset = match_first_scaling(dataset, self.data_note)
         if not config.model.description.is_built_in:
@@ -265,15 +272,22 @@ class FitInputs:
         if load is None or not isinstance(self.data, Dataset):
             return self.data
         record = self.data_note or (open_source_run(config)[0].read_data_record() if is_needed(config) else None)
-        if record is None or self.data.matches(record) or not (found := find_stored_reading(load, record)):
+        if record is None:
             return self.data
-        arguments, stored = found
-        notice(
-            "The stored run has read these data otherwise, and its test rows are kept. The test set that "
-            f"anabranch.load has returned may have rows that it has learned. For the run's own, pass "
-            f"holdout={arguments['holdout']!r} to load."
-        )
-        return stored if self.data_note else load(holdout=arguments["holdout"])
+        matches = partial(is_run_data, config, record)
+        found = None if matches(self.data) else find_stored_reading(load, record, matches)
+        holdout = found[0]["holdout"] if found else "auto"
+        if self.data_note:
+            dataset = found[1] if found else self.data
+        else:
+            dataset = load(source=read_source_plan(config), **({"holdout": holdout} if found else {}))
+        advice = "" if holdout == "auto" else f" For the run's own, pass holdout={holdout!r} to load."
+        if dataset.fingerprint != self.data.fingerprint:
+            notice(
+                "This run has other test rows than anabranch.load has returned, since those may have rows that the "
+                f"stored run has learned.{advice}"
+            )
+        return dataset
 
     def _needs_scaling(self, batch_size: int | None, x: Array) -> bool:
         if self.data_note and self.data_note.preparation:

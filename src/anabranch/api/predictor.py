@@ -22,6 +22,7 @@ from anabranch.api.loading import (
 )
 from anabranch.api.rows import iter_prediction_chunks
 from anabranch.data import Examples, Preparation
+from anabranch.data.appearance import warn_if_unlike
 from anabranch.data.dataset import warn_if_reshaped
 from anabranch.data.examples import check_finite
 from anabranch.data.formats.content import Content, Schema
@@ -38,10 +39,6 @@ from anabranch.training.inspection.model_checks import find_input_shape
 from anabranch.training.plans import evaluation_batch_size
 from anabranch.utils.notices import notice, skip_repeated_notices
 from anabranch.utils.torch_modes import default_modes, with_default_modes
-
-_SCALE_MISMATCH_FACTOR = (
-    10.0  # inputs whose magnitude differs from the training data by this factor are probably scaled differently
-)
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -307,7 +304,7 @@ class Predictor:
             dtype = self.config.training.feature_dtype
             examples = encode_examples(examples, content.words or {}, preparation.encoding, dtype)
         check_finite(examples.features, None, "the new data")
-        _warn_if_other_units(examples, preparation)
+        warn_if_unlike(examples, preparation.scaling, preparation.kind, preparation.appearance)
         keep_binary = sample_binary or preparation.scaling.binary != "sampled"
         scaling = preparation.scaling if keep_binary else replace(preparation.scaling, binary=None)
         examples = scaling.apply(examples, self.config.training.feature_dtype)
@@ -378,22 +375,6 @@ def _check_takes_rows(config: Config) -> None:
             f"The language model {config.model.model} does not predict rows of data. Generate text with `anabranch "
             "sample RUN --prompt TEXT`, or score a text with `anabranch evaluate RUN --data FILE`."
         )
-
-
-def _warn_if_other_units(examples: Examples, preparation: Preparation) -> None:
-    """Warn if the magnitude of unscaled `examples` is far from that of the training data.
-
-    A table with column types has no overall range, because its encoding checks each column.
-    """
-    if span := preparation.scaling.span:
-        largest, training_max = float(examples.features.float().abs().max()), max(map(abs, span))
-        if largest > _SCALE_MISMATCH_FACTOR * training_max or (
-            preparation.kind != "table" and 0 < largest < training_max / _SCALE_MISMATCH_FACTOR
-        ):
-            notice(
-                f"The new data has values up to {largest:.1g}, but the training data had values up to "
-                f"{training_max:g}. Pass it in the same units as the training data."
-            )
 
 
 def _restore_labels(names: list[str], declared: str) -> Array:

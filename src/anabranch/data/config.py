@@ -3,18 +3,17 @@
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import torch
 
 from anabranch.data.formats.content import Header, Schema
+from anabranch.data.holdout.plan import Holdout as Holdout
+from anabranch.data.holdout.plan import HoldoutPlan
 from anabranch.data.labels import Problem
 from anabranch.data.preparation import Preparation
 from anabranch.data.scaling import Binary, Scale
 from anabranch.data.targets import LogTarget as LogTarget
-
-Holdout = Literal["content", "stratified", "random"]
-"""How the test rows of a table are chosen: by their values or by their positions, or by those without stratifying."""
 
 _UNKNOWN_COLUMNS = Schema(encoding=None)
 
@@ -37,7 +36,8 @@ class DataConfig:
         regression: Whether the user's loss takes arbitrary targets, which then keep their values and shape.
         own_module: Whether the data are for a user's module, which gets features and class indices unchanged.
         keeps_labels: Whether the labels of arrays are class indices for a built-in model too.
-        holdout: How the test rows of a table are chosen.
+        holdout: How held-out examples are chosen.
+        source: Plan of the run whose weights are trained further, with the examples that it has learned.
         seed: Seed of the random splits.
         test_fraction: Fraction held out for testing if the source has no test split. None holds nothing out.
         validation_fraction: Fraction of the training examples held out for validation.
@@ -65,7 +65,8 @@ class DataConfig:
     own_module: bool = False
     keeps_labels: bool = False
 
-    holdout: Holdout = "content"
+    holdout: Holdout = "auto"
+    source: HoldoutPlan | None = None
     seed: int = 0
     test_fraction: float | None = 0.2
     validation_fraction: float = 0.0

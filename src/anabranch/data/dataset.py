@@ -10,6 +10,7 @@ from torch import Tensor
 
 from anabranch.data.examples import CHUNK_ROWS, Examples, check_finite, join_features
 from anabranch.data.fingerprint import Fingerprint, compute_fingerprint
+from anabranch.data.holdout.ranking import Ranking
 from anabranch.data.labels import integer_class_names
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.preparation import DataRecord, Preparation
@@ -136,6 +137,7 @@ class Dataset:
         validation: Examples that are evaluated during training but not trained on. See `with_validation_split`.
         partitions: Statistics of the full training set if each rank holds only its own partition.
         unlabeled: Rows of a table that have no label, on which a DBN is pretrained too.
+        ranking: Order in which training examples are held out for validation, from their unscaled features.
 
     Example:
         >>> import torch
@@ -156,6 +158,7 @@ class Dataset:
     validation: Examples | None = None
     partitions: Partitions | None = None
     unlabeled: Examples | None = None
+    ranking: Ranking | None = None
 
     @property
     def for_pretraining(self) -> "Dataset":
@@ -165,7 +168,7 @@ class Dataset:
     @cached_property
     def _with_unlabeled(self) -> "Dataset":
         train, test = join_features(self.train, self.unlabeled), replace(self.test, labels=None, weights=None)
-        return replace(self, train=train, test=test, validation=None, classes=0, unlabeled=None)
+        return replace(self, train=train, test=test, validation=None, classes=0, unlabeled=None, ranking=None)
 
     @property
     def fingerprint(self) -> Fingerprint:

@@ -5,17 +5,31 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Literal, get_args
 
+import numpy as np
 import torch
-from torch import Tensor
 
 from anabranch.data.adoption import check_width, renumber_classes, warn_of_other_units
-from anabranch.data.config import DataConfig
+from anabranch.data.appearance import Appearance
+from anabranch.data.config import DataConfig, Holdout
 from anabranch.data.dataset import Dataset, check_split
 from anabranch.data.examples import Examples, IdType, join_features
+from anabranch.data.holdout.columns import SideColumn
+from anabranch.data.holdout.plan import HoldoutPlan
+from anabranch.data.holdout.ranking import Candidates, Ranking
+from anabranch.data.holdout.reading import read_features
+from anabranch.data.holdout.splitter import (
+    Splitter,
+    count_held_out,
+    draw_order,
+    draw_sample,
+    is_positional,
+    select_examples,
+)
 from anabranch.data.labels import check_classes, check_plausible_classes, describe_classes, integer_class_names
 from anabranch.data.lazy.lazy_dataset import LazyExamples
+from anabranch.data.lazy.torch_datasets import ItemSource
 from anabranch.data.preparation import NO_TEST_SET, Preparation
-from anabranch.data.ranges import Kind
+from anabranch.data.ranges import Kind, has_far_tails
 from anabranch.data.scaling import Scale, Scaling, affine, check_unscaled, fit, fit_two_values, keep_ids
 from anabranch.data.tables.column_fitting import FitOptions, fit_encoding, fit_typed_encoding
 from anabranch.data.tables.column_summary import describe_encoding, describe_scaling
@@ -23,20 +37,13 @@ from anabranch.data.tables.columns import encoded_width, is_typed
 from anabranch.data.tables.encoding import CategoryNames, Encoding, code_examples, encode_examples
 from anabranch.data.tables.schema import TableSchema
 from anabranch.data.targets import LogScaling, estimate_errors, fit_target_scaling
-from anabranch.data.tensors import ImageShape, index_origin
-from anabranch.data.wrapped_rows import has_computed_order
+from anabranch.data.tensors import ImageShape
 from anabranch.errors import DataError, UsageError, flag, spell_options, unknown_name
-from anabranch.seeding import generator
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice, skip_repeated_notices
 
-_SPLIT_STREAM = int.from_bytes(b"split")
-_VALIDATION_STREAM = int.from_bytes(b"valid")
-_SAMPLE_STREAM = int.from_bytes(b"sample")
-_MAX_HELD_OUT_SEQUENCES = 4096  # of a corpus that is too large to store a permutation of
 _MAX_DENSE_VALUES = 1 << 24  # A table with more inputs in all rows together keeps its categories as codes.
 _MIN_CHECKED_ROWS, _CLEAR_GAIN = 50, 0.8
-_MAX_COPY_BYTES = 64 << 20  # Splits of larger data share the feature tensor instead of copying it.
 
 
 @dataclass(frozen=True, eq=False)
@@ -63,6 +70,9 @@ class DataSplits:
         table: Column types, if the data are a table that has them.
         pooled: Unencoded training examples from the partitions of all ranks, to which a typed encoding is fitted.
         unlabeled: Rows without a label, on which a DBN is pretrained too.
+        holdout: Rule and cuts by which examples were held out.
+        ranking: Order in which more of the training examples would be held out.
+        holdout_lines: Lines that name that rule.
     """
 
     name: str
@@ -82,6 +92,9 @@ class DataSplits:
     table: TableSchema | None = None
     pooled: Examples | None = None
     unlabeled: Examples | None = None
+    holdout: HoldoutPlan | None = None
+    ranking: Ranking | None = None
+    holdout_lines: tuple[str, ...] = ()
 
     @property
     def fitted(self) -> Examples:
@@ -122,7 +135,9 @@ class RawSplits(DataSplits):
         is_regression: Whether the labels are regression targets [n, outputs] that `split_and_encode` must scale.
         stored_dtype: Dtype of the features in their source, if `parts.normalize_dtypes` may have changed it.
         unlabeled_rows: Number of rows at the end of `train` whose labels are only placeholders.
-        is_table: Whether `DataConfig.holdout` applies. That depends on neither the format nor the model.
+        is_table: Whether the rules of stored runs for tables apply. See `migrations.holdout`.
+        is_named: Whether the data are a built-in dataset, which keeps its split.
+        side_columns: Columns that are no features, but may name groups or hold dates.
     """
 
     narrowed: bool = False
@@ -131,6 +146,8 @@ class RawSplits(DataSplits):
     stored_dtype: torch.dtype | None = None
     unlabeled_rows: int = 0
     is_table: bool = False
+    is_named: bool = False
+    side_columns: tuple[SideColumn, ...] = ()
 
 
 Pool = Callable[[DataSplits, Scale], tuple[DataSplits, Scaling]]
@@ -155,7 +172,7 @@ def assemble(
 
     `parts` holds the raw training and test examples.
     """
-    division = _split_parts(name, parts, config)
+    division = _split_parts(name, parts, config, is_partition=pool is not None)
     if config.classes is None and not (config.regression or config.declared_classes):
         check_plausible_classes(division.classes, len(parts.train) + len(parts.test or ()), division.classes - 1, name)
     if config.shared:
@@ -181,13 +198,30 @@ def assemble(
         table=division.table,
         is_shared=bool(config.shared and config.shared.is_shared),
         has_unlabeled=division.unlabeled is not None,
+        file_roles=tuple(map(spell_options, division.holdout_lines)),
+        holdout=division.holdout,
+        appearance=None if scaling.ids or division.encoding else _find_appearance(division, config),
     )
     if config.shared and not config.shared.is_shared and config.shared.description:  # It tells how it was fitted.
         preparation = replace(preparation, description=config.shared.description, notes=config.shared.notes)
     unlabeled = division.unlabeled and scaling.apply(division.unlabeled, config.dtype)
     return Dataset(
-        name, train, test, division.classes, division.image_shape, preparation, division.shape, unlabeled=unlabeled
+        name,
+        train,
+        test,
+        division.classes,
+        division.image_shape,
+        preparation,
+        division.shape,
+        unlabeled=unlabeled,
+        ranking=division.ranking,
     )
+
+
+def _find_appearance(division: DataSplits, config: DataConfig) -> Appearance | None:
+    if config.shared and not config.shared.is_shared:
+        return config.shared.appearance
+    return Appearance.measure(division.train, division.shape, division.kind)
 
 
 def _fit_preparation(
@@ -208,6 +242,9 @@ def _fit_preparation(
         scaling = affine(1.0, description=describe_scaling(division.encoding, _get_table_scale(scale, config)))
     elif pool:
         division, scaling = pool(division, scale)
+    elif scale == "auto" and (encoding := _fit_compression(division, config)):
+        division = _apply_encoding(_report_encoding(division, encoding), parts, encoding, config.dtype)
+        scaling = affine(1.0, description=describe_scaling(encoding, scale))
     else:
         scaling = _fit_scaling(division, scale, config)
     if ids:
@@ -291,6 +328,18 @@ def _wants_binary_inputs(config: DataConfig) -> bool:
     return config.mixed_units or config.scale in ("auto", "minmax")
 
 
+def _fit_compression(division: DataSplits, config: DataConfig) -> Encoding:
+    """Return the encoding that a text file would get if the data are an array with far tails, or else an empty one."""
+    train = division.fitted
+    if division.kind != "table" or division.encoding or train.mapped or train.features.dtype == torch.uint8:
+        return ()
+    if not has_far_tails(train):
+        return ()
+    options = FitOptions(scale="auto", generative=config.generative, binary_two_values=_wants_binary_inputs(config))
+    encoding = fit_typed_encoding(train, {}, division.columns, options)
+    return encoding if any(column.number and column.number.knots for column in encoding) else ()
+
+
 def _fit_scaling(division: DataSplits, scale: Scale, config: DataConfig) -> Scaling:
     """Fit the scaling of data without column types."""
     train = division.fitted
@@ -299,7 +348,7 @@ def _fit_scaling(division: DataSplits, scale: Scale, config: DataConfig) -> Scal
         keeps_floats = division.kind == "given" and train.features.is_floating_point() and not config.mixed_units
         if not keeps_floats and (scaling := fit_two_values(train)):
             return scaling
-    return fit(scale, train, division.kind)
+    return fit(scale, train, division.kind, division.shape)
 
 
 def _get_table_scale(scale: Scale, config: DataConfig) -> Scale:
@@ -366,7 +415,7 @@ def split_and_encode(name: str, parts: RawSplits, config: DataConfig, known: Pre
     return division
 
 
-def _split_parts(name: str, parts: RawSplits, config: DataConfig) -> DataSplits:
+def _split_parts(name: str, parts: RawSplits, config: DataConfig, *, is_partition: bool = False) -> DataSplits:
     """Check the raw examples, and split them into training, test and validation sets."""
     if config.log_target == "yes" and not parts.is_regression:
         raise UsageError(
@@ -379,34 +428,119 @@ def _split_parts(name: str, parts: RawSplits, config: DataConfig) -> DataSplits:
         parts = replace(parts, class_names=config.declared_classes)
     classes = _count_classes(parts, config.classes, name)
     _check_parts(parts, classes, name)
-    train, test, validation, unlabeled = parts.train, parts.test, None, None
-    if parts.unlabeled_rows:
-        labeled_rows, other_rows = torch.arange(len(train)).tensor_split([len(train) - parts.unlabeled_rows])
-        unlabeled = replace(_select(train, other_rows), labels=None, weights=None)
-        if 0 < config.subsample < 1 and len(unlabeled) > 1:
-            unlabeled = split(unlabeled, config.seed, config.subsample, _SAMPLE_STREAM)[1]
-        train = _select(train, labeled_rows)
-    if test is None and config.test_fraction:
-        choose = None
-        order = None
-        if config.holdout != "random" and parts.is_table:
-            from anabranch.data.tables import holdout  # imports pandas
+    parts = replace(parts, name=name, classes=classes, class_names=parts.class_names or integer_class_names(0, classes))
+    return _hold_out(_set_unlabeled_aside(parts, config), config, is_partition=is_partition)
 
-            choose = partial(holdout.choose_test_rows, train, parts.columns)
-            if config.holdout == "content":
-                order = holdout.order_by_content(train, parts.categories or {}, config.seed)
-                if parts.table and train.labels is not None:
-                    holdout.warn_of_times(parts.table)
-        train, test = split(train, config.seed, config.test_fraction, choose=choose, order=order)
-    train = _subsample(train, config.subsample, config.seed)
+
+def _set_unlabeled_aside(parts: RawSplits, config: DataConfig) -> RawSplits:
+    if not parts.unlabeled_rows:
+        return parts
+    count = len(parts.train) - parts.unlabeled_rows
+    labeled, others = torch.arange(len(parts.train)).tensor_split([count])
+    if 0 < config.subsample < 1 and len(others) > 1:
+        others = others[draw_sample(len(others), config.subsample, config.seed)]
+    return replace(
+        parts,
+        train=select_examples(parts.train, labeled),
+        unlabeled=replace(select_examples(parts.train, others), labels=None, weights=None),
+        side_columns=tuple(column._replace(values=column.values[:count]) for column in parts.side_columns),
+    )
+
+
+def _hold_out(parts: RawSplits, config: DataConfig, *, is_partition: bool) -> DataSplits:
+    """Return `parts` with a test set and any validation set, and with the plan that has chosen them."""
+    plan, test, notes, lines = _choose_plan(parts, config, is_partition=is_partition), parts.test, parts.notes, []
+    is_used = test is not None or config.test_fraction is not None or config.validation_fraction
+    # Random rows need no hashes, but a run that starts from this one does.
+    is_cheap = not (parts.is_named or parts.train.mapped or config.shared)
+    is_examined = is_used and (is_cheap or not is_positional(plan) or plan.learned is not None)
+    candidates = _find_candidates(parts) if is_examined else None
+    splitter = Splitter.begin(parts.train, plan, candidates)
+    if test is None and config.test_fraction:
+        test = _hold_out_test(splitter, parts, config.test_fraction, candidates)
+        lines = [splitter.plan.describe("test")]
+        if config.source and plan.learned is None:
+            lines.append(f"What the run of {flag('init_from')} has learned is unknown, so only the same data avoid it.")
+    elif test is not None and candidates and not (is_positional(plan) or is_partition):
+        test, lines = splitter.remove_copies(test, read_features(test, parts.categories or {}), candidates)
+    splitter.subsample(config.subsample, config.seed)
+    validation = None
     if config.validation_fraction:
-        train, validation = split(train, config.seed, config.validation_fraction, _VALIDATION_STREAM)
+        validation = splitter.hold_out("validation", config.validation_fraction, config.seed)
+        lines.append(splitter.plan.describe("validation"))
     if test is None and config.test_fraction == 0:
-        test = train
-        parts = replace(parts, notes=(*parts.notes, NO_TEST_SET))
-    class_names = parts.class_names or integer_class_names(0, classes)
-    splits = replace(parts, train=train, test=test, validation=validation, unlabeled=unlabeled)
-    return replace(splits, name=name, classes=classes, class_names=class_names)
+        test, notes = splitter.train, (*notes, NO_TEST_SET)
+    ranking = splitter.ranking
+    if ranking and parts.unlabeled and (features := read_features(parts.unlabeled, parts.categories or {})):
+        ranking = replace(ranking, other_hashes=np.union1d(ranking.other_hashes, features.hashes))
+    # Only the first rank's plan is stored, and its cuts would not give the examples of the others.
+    stored = plan if is_partition and ranking else splitter.plan
+    parts = replace(parts, train=splitter.train, test=test, validation=validation, notes=notes)
+    return replace(
+        parts,
+        holdout=replace(stored, learned=None),
+        ranking=ranking,
+        holdout_lines=() if parts.is_named else tuple(lines),
+    )
+
+
+def _choose_plan(parts: RawSplits, config: DataConfig, *, is_partition: bool) -> HoldoutPlan:
+    """Return the plan of the stored run or of the job, or else a new one that suits the run to start from."""
+    stored, source = config.shared and config.shared.holdout, config.source
+    learned = source.learned if source and not is_partition else None
+    if stored and config.holdout in ("auto", stored.rule):
+        return replace(stored, learned=learned)
+    rule = "random" if parts.is_named else config.holdout
+    if source is None:
+        return HoldoutPlan(rule, config.seed)
+    # Without the hashes of what was learned, only the same rule can give the same test examples.
+    needs_rule = parts.test is None if source.learned is None else source.column and not is_partition
+    if rule == "auto" and needs_rule:
+        return HoldoutPlan(source.rule, source.seed, source.column, learned=learned)
+    return HoldoutPlan(rule, source.seed, learned=learned)
+
+
+def _find_candidates(parts: RawSplits) -> Candidates | None:
+    """Return the training examples as they are ranked, or None if their features cannot be compared."""
+    train = parts.train
+    if (features := read_features(train, parts.categories or {})) is None:
+        return None
+    is_flat = parts.kind != "pictures" and parts.shape is None and parts.image_shape is None
+    is_slow = isinstance(train, LazyExamples) and isinstance(train.source, ItemSource)
+    names = parts.columns or [""] * train.width
+    titles = [name or f"column {index + 1}" for index, name in enumerate(names)] if is_flat and not is_slow else []
+    columns = parts.table.features if parts.table and titles else ()
+    return Candidates(
+        features,
+        None if train.labels is None else train.labels.numpy(),
+        parts.class_names if parts.classes else (),
+        titles,
+        [index for index, column in enumerate(columns) if column.type == "date"],
+        parts.side_columns,
+    )
+
+
+def _hold_out_test(splitter: Splitter, parts: RawSplits, fraction: float, candidates: Candidates | None) -> Examples:
+    train, plan = parts.train, splitter.plan
+    if plan.rule in ("content", "stratified") and parts.is_table:
+        from anabranch.migrations import holdout  # imports pandas
+
+        x, labels = train.features.numpy(), None if train.labels is None else train.labels.numpy()
+        count, order = count_held_out(len(x), fraction, "test"), draw_order(len(x), "test", plan.seed)
+        if plan.rule == "content":
+            order = holdout.order_by_content(x, labels, parts.categories or {}, plan.seed)
+        mask = holdout.choose_test_rows(x, labels, order, count, has_targets=train.has_targets)
+        return splitter.remove(mask, order if plan.rule == "content" else None)
+    if candidates is None or is_positional(plan):
+        return splitter.hold_out("test", fraction, plan.seed)
+    if plan.rule == "hash" and candidates.dates and train.labels is not None:
+        title = candidates.date_titles[0]
+        notice(
+            f"The test rows are drawn at random, so their '{title}' lies between those of the training rows. If the "
+            f"model is to predict later rows, sort the table by '{title}', so that it is tested on the latest ones."
+        )
+    # Every copy of the data then has one order. A mapped file keeps its own, so that it is read front to back.
+    return splitter.hold_out("test", fraction, plan.seed, None if train.mapped else np.argsort(candidates.numbers))
 
 
 def _check_parts(parts: RawSplits, classes: int, name: str) -> None:
@@ -488,86 +622,37 @@ def _apply_encoding(
     return replace(division, encoding=encoding, kind="table", image_shape=None, shape=None)
 
 
-def _subsample(train: Examples, fraction: float, seed: int) -> Examples:
-    if not 0 < fraction <= 1:
-        raise UsageError(f"{flag('subsample')} must be above 0 and at most 1, got {fraction}.")
-    if fraction == 1:
-        return train
-    if isinstance(train, LazyExamples) and not train.can_split:
-        raise UsageError(f"{flag('subsample')} cannot be used with an IterableDataset or a custom sampler. Remove it.")
-    subset = split(train, seed, fraction, _SAMPLE_STREAM)[1]
-    notice(f"Using {len(subset):,} of the {len(train):,} training examples.")
-    return subset
+def with_validation_split(dataset: Dataset, fraction: float, seed: int, holdout: Holdout = "auto") -> Dataset:
+    """Return `dataset` with `fraction` of its training examples moved to a validation set.
 
-
-def with_validation_split(dataset: Dataset, fraction: float, seed: int) -> Dataset:
-    """Return `dataset` with a random `fraction` of its training examples moved to a validation set.
-
-    The same examples are chosen as by `load` with this `validation_fraction` and `seed`. The test set is unchanged. The
-    scaling is not fitted again, so it still reflects the validation examples.
+    The same examples are chosen as by `load` with this `validation_fraction`. `seed` and `holdout` apply to a dataset
+    that has no rule from its loading. The test set is unchanged. The scaling is not fitted again, so it still reflects
+    the validation examples.
 
     Raises:
         UsageError: `fraction` is not between 0 and 1, or the data come from an `IterableDataset` or a custom sampler.
         DataError: There are fewer than two training examples.
     """
-    if isinstance(dataset.train, LazyExamples) and not dataset.train.can_split:
+    train, preparation, ranking = dataset.train, dataset.preparation, dataset.ranking
+    if isinstance(train, LazyExamples) and not train.can_split:
         raise UsageError(
             f"{flag('patience')} and {flag('keep', 'best')} need a validation set, but one cannot be split from an "
             "IterableDataset or a DataLoader with a custom sampler. Remove these options."
         )
-    train, validation = split(dataset.train, seed, fraction, _VALIDATION_STREAM)
-    return replace(dataset, train=train, validation=validation)
-
-
-def split(
-    examples: Examples,
-    seed: int,
-    fraction: float,
-    stream: int = _SPLIT_STREAM,
-    choose: Callable[[Tensor, int], Tensor] | None = None,
-    order: Tensor | None = None,
-) -> tuple[Examples, Examples]:
-    """Split `examples` at random into a training set and a held-out set, both in the original row order.
-
-    The split depends only on `seed`, the RNG `stream` and the sizes, unless `choose` turns the random order and the
-    number of rows into a mask of those to hold out. With that, an `order` replaces the random one, and the training
-    set keeps it.
-    """
-    held_out_name = "test" if stream == _SPLIT_STREAM else "validation"
-    if not 0 < fraction < 1:
-        raise UsageError(f"The {held_out_name} fraction must be at least 0 and below 1, got {fraction}.")
-    n = len(examples)
-    if n < 2:
-        raise DataError(
-            f"Cannot split {n} example into a training and a {held_out_name} set. Provide at least 2 examples."
-        )
-    held_out = min(max(1, round(n * fraction)), n - 1)
-    if has_computed_order(examples) and examples.rows is None and stream != _SAMPLE_STREAM:
-        first = n - min(held_out, _MAX_HELD_OUT_SEQUENCES)
-        notice(f"The {held_out_name} set is the last {n - first:,} of the {n:,} sequences.")
-        labels = None if examples.labels is None else examples.labels[:first]
-        train = replace(examples, features=examples.features[:first], labels=labels)
-        return train, _select(examples, torch.arange(first, n))
-    examples = replace(examples, origin=examples.origin or index_origin(n))
-    if choose and order is not None:
-        mask = choose(order, held_out)
-        return _select(examples, order[~mask[order]]), _select(examples, mask.nonzero().view(-1))
-    order = torch.randperm(n, generator=generator(stream, seed))
-    if choose:
-        mask = choose(order, held_out)
-        return _select(examples, (~mask).nonzero().view(-1)), _select(examples, mask.nonzero().view(-1))
-    # Sorted rows let a mapped file be read front to back.
-    return _select(examples, order[held_out:].sort().values), _select(examples, order[:held_out].sort().values)
-
-
-def _select(examples: Examples, rows: Tensor) -> Examples:
-    if not examples.mapped and examples.features.nbytes <= _MAX_COPY_BYTES:
-        return examples.subset(rows)
-    labels = examples.select_labels(rows)
-    origin = examples.origin and examples.origin.select(rows)
-    stored = rows if examples.rows is None else examples.rows[rows]
-    weights = None if examples.weights is None else examples.weights[rows]
-    return replace(examples, labels=labels, rows=stored, origin=origin, weights=weights)
+    plan = preparation.holdout if preparation else None
+    if holdout != "auto" and not (plan and plan.rule == holdout):
+        splitter = Splitter(train, HoldoutPlan(holdout, seed))
+    elif plan and (len(ranking) == len(train) if ranking else is_positional(plan)):
+        splitter = Splitter(train, plan, ranking)
+    else:
+        parts = RawSplits(dataset.name, train, None, None, dataset.classes, dataset.image_shape, dataset.class_names)
+        splitter = Splitter.begin(train, HoldoutPlan(holdout, seed), _find_candidates(parts))
+    validation = splitter.hold_out("validation", fraction, seed)
+    if preparation and plan and plan.rule == splitter.plan.rule != "auto":
+        preparation = replace(preparation, holdout=replace(plan, validation=splitter.plan.validation))
+    return replace(
+        dataset, train=splitter.train, validation=validation, preparation=preparation, ranking=splitter.ranking
+    )
 
 
 def _count_classes(parts: RawSplits, classes: int | None, name: str) -> int:

@@ -13,7 +13,7 @@ from anabranch.data.examples import FLOAT32_LIMIT_BYTES, Examples
 from anabranch.data.formats.content import Content
 from anabranch.data.labels import encode_known_labels, encode_labels, is_regression, parse_labels, weight_tensor
 from anabranch.data.lazy.lazy_dataset import LazyArray
-from anabranch.data.ranges import Kind, Ranges, compute_ranges, infer_data_kind
+from anabranch.data.ranges import Kind, Ranges, compute_ranges, infer_data_kind, is_faint
 from anabranch.data.scaling import BRIGHT_PIXEL
 from anabranch.data.tensors import (
     Array,
@@ -112,6 +112,10 @@ def from_content(
     found = kind
     if content.words is None and not (keep_features and (config.holdout == "random" or train.mapped)):
         found = infer_data_kind(train, pictures=content.images or content.x.ndim > 2, names=content.columns)
+    if found == "pictures" and content.x.ndim == 2 and not content.images and config.generative and not keep_features:
+        # Binary units learn nothing from faint rows unless each column has a scaling of its own.
+        is_table = config.shared.kind == "table" if config.shared else is_faint(train)
+        found = "table" if is_table else found
     if not keep_features:
         kind = found
         train, test = normalize_dtypes(train, test, kind, data_name)
@@ -130,6 +134,7 @@ def from_content(
         stored_dtype=stored,
         table=content.table,
         unlabeled_rows=content.unlabeled,
+        side_columns=content.side_columns,
         is_table=found == "table" and not is_large,
     )
 
@@ -152,6 +157,7 @@ def drop_weightless_rows(content: Content) -> Content:
         y=None if content.y is None else content.y[indices],
         weights=np.asarray(content.weights)[indices],
         origin=(content.origin or index_origin(len(content.x))).select(rows),
+        side_columns=tuple(column._replace(values=column.values[indices]) for column in content.side_columns),
         notes=(*content.notes, message),
     )
 

@@ -12,7 +12,9 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
+from anabranch.data.appearance import Appearance
 from anabranch.data.fingerprint import Fingerprint
+from anabranch.data.holdout.plan import HoldoutPlan
 from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Scaling
 from anabranch.data.tables.column_summary import tabulate_columns
@@ -22,7 +24,7 @@ from anabranch.data.tables.schema import TableSchema
 from anabranch.data.targets import LogScaling, read_target_scaling
 from anabranch.utils.formatting import format_amount
 
-FORMAT = 12
+FORMAT = 13
 
 NO_TEST_SET = "No test set is held out, so the test scores are those of training examples. New data will score worse."
 """The note of data whose test fraction is 0."""
@@ -74,9 +76,11 @@ class Preparation:
         shape: Shape of one example of ids, if it is not a flat row. See `Dataset.shape`.
         table: Types and writing conventions of the columns, if the data are a table with column types.
         text: Reading of a language model's text. None for other data.
-        file_roles: Lines that say which files of a folder are trained on and held out. They are not stored.
+        file_roles: Lines that say which files or examples are trained on and held out. They are not stored.
         is_shared: Whether it is that of a job across sites, and may have been fitted to another site's rows.
         has_unlabeled: Whether it was also fitted to rows without a label. The fingerprint stores that.
+        holdout: Rule and cuts by which examples were held out. None for a text, and before format 13.
+        appearance: Usual look of the training data, if they are pictures.
     """
 
     scaling: Scaling
@@ -94,6 +98,8 @@ class Preparation:
     file_roles: tuple[str, ...] = ()
     is_shared: bool = False
     has_unlabeled: bool = False
+    holdout: HoldoutPlan | None = None
+    appearance: Appearance | None = None
 
     @property
     def owner(self) -> str:
@@ -153,6 +159,8 @@ class Preparation:
         optional |= {"table": self.table.as_json()} if self.table else {}
         optional |= {"text": self.text.as_json()} if self.text else {}
         optional |= {"shared": True} if self.is_shared else {}
+        optional |= {"holdout": self.holdout.as_json()} if self.holdout else {}
+        optional |= {"appearance": asdict(self.appearance)} if self.appearance else {}
         return {
             "says": self.description,
             "notes": list(self.notes),
@@ -178,7 +186,9 @@ class Preparation:
         table = TableSchema.from_json(content["table"]) if "table" in content else None
         text = TextReading.from_json(content["text"]) if content.get("text") else None
         fitted = cls(scaling, names, *metadata, content.get("label_column"), encoding, targets, shape, table, text)
-        return replace(fitted, is_shared=bool(content.get("shared")))
+        holdout = HoldoutPlan.from_json(content["holdout"]) if "holdout" in content else None
+        appearance = Appearance.from_json(content["appearance"]) if "appearance" in content else None
+        return replace(fitted, is_shared=bool(content.get("shared")), holdout=holdout, appearance=appearance)
 
 
 def _list_scale(number: NumberScale) -> list[Any]:

@@ -16,6 +16,9 @@ Kind = Literal["given", "table", "pictures"]
 """The kind of data: arrays passed from Python ("given"), a table whose columns have separate ranges, or images."""
 
 _MIN_IMAGE_SIDE = 8  # Smallest side, in pixels, at which a flat row can count as a square image.
+_MIN_UNIT_SHARE = 0.25  # Values that cover less of [0, 1] are too similar for a network to tell apart.
+_TAIL, _MIN_BULK_SHARE = 0.1, 0.05  # Without these shares at each end, the values must cover this share of their range.
+_MIN_SAMPLE, _MAX_SAMPLE_VALUES = 100, 1 << 20
 
 
 @dataclass(frozen=True, eq=False)
@@ -69,6 +72,27 @@ def infer_data_kind(train: Examples, *, pictures: bool, names: Sequence[str] = (
         if bounds.in_unit_interval or (bounds.all_integers and bounds.minimum >= 0 and bounds.maximum <= 255)
         else "table"
     )
+
+
+def fills_unit_interval(low: float, high: float) -> bool:
+    """Return whether values from `low` to `high` cover enough of [0, 1] to need no scaling, or are constant."""
+    return low >= 0 and high <= 1 and not 0 < high - low < _MIN_UNIT_SHARE
+
+
+def is_faint(train: Examples) -> bool:
+    """Return whether most features that vary cover little of [0, 1], as the fractions of a spectrum do."""
+    bounds = compute_ranges(train)
+    lengths = (bounds.high - bounds.low)[bounds.high > bounds.low]
+    return bool(len(lengths) and lengths.median() < _MIN_UNIT_SHARE)
+
+
+def has_far_tails(train: Examples) -> bool:
+    """Return whether a few values of some feature would squeeze the others into a small part of its range."""
+    count = min(len(train), max(_MIN_SAMPLE, _MAX_SAMPLE_VALUES // train.width))
+    sample = train.take(torch.linspace(0, len(train) - 1, count, dtype=torch.float64).long(), torch.float64).x
+    low, high = (sample.kthvalue(1 + int(share * (count - 1)), 0).values for share in (_TAIL, 1 - _TAIL))
+    bounds = compute_ranges(train)
+    return bool(((low < high) & (high - low < _MIN_BULK_SHARE * (bounds.high - bounds.low))).any())
 
 
 def is_square(width: int) -> bool:

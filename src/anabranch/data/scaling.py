@@ -3,8 +3,9 @@
 The scaling is fitted to the training set only and applied to all splits, so nothing leaks from the test set into
 training. For files, `--scale auto` depends on the values, not on their stored dtype:
 
-- Values that all lie in [0, 1] are not scaled.
+- Values that all lie in [0, 1] are not scaled, unless they use little of that range.
 - Images use one range for all pixels: 0 to 255 is mapped to [0, 1], or 0 to the maximum if no pixel reaches 64.
+  Channels in different units each get their own.
 - Other tables are min-max scaled per column.
 
 A table whose columns have types is scaled by its encoding instead. See `column_fitting`.
@@ -20,7 +21,7 @@ import torch
 from torch import Tensor
 
 from anabranch.data.examples import Examples, IdType, in_memory
-from anabranch.data.ranges import Kind, Ranges, compute_ranges, iter_feature_chunks
+from anabranch.data.ranges import Kind, Ranges, compute_ranges, fills_unit_interval, iter_feature_chunks
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.seeding import generator
 
@@ -29,6 +30,7 @@ Binary = Literal["threshold", "inverted", "sampled"]
 """Binarization method: a scaled value x becomes 1 if x > 0.5, if x <= 0.5, or with probability x (sampled once)."""
 _BINARY_STREAM = int.from_bytes(b"binary")
 BRIGHT_PIXEL = 64  # Images whose brightest pixel reaches this value are assumed to use the range 0 to 255.
+_MIN_CHANNEL_SHARE = 0.25  # A channel that covers less of the overall range has another unit.
 
 
 @dataclass(frozen=True, eq=False)
@@ -130,7 +132,7 @@ class Scaling:
         return (self.inverse_transform(values) - low) / ((high - low) or 1.0)
 
 
-def fit(rule: Scale, train: Examples, kind: Kind = "given") -> Scaling:
+def fit(rule: Scale, train: Examples, kind: Kind = "given", shape: tuple[int, ...] | None = None) -> Scaling:
     """Fit a feature scaling to unscaled training examples, reading them in chunks.
 
     Args:
@@ -141,6 +143,7 @@ def fit(rule: Scale, train: Examples, kind: Kind = "given") -> Scaling:
             for tables with column types, which this function does not handle.
         train: Unscaled training examples.
         kind: Kind of data: "pictures", "table", or "given" for arrays passed from Python.
+        shape: Shape of one example, if it is not a flat row.
 
     Raises:
         UsageError: `rule` is unknown, or it is "auto" and an array passed from Python has negative integers.
@@ -148,7 +151,7 @@ def fit(rule: Scale, train: Examples, kind: Kind = "given") -> Scaling:
     """
     if rule not in _RULES:
         raise unknown_name("scale", rule, _RULES)
-    return _RULES[rule](train, kind)
+    return _fit_auto(train, kind, shape) if rule == "auto" else _RULES[rule](train, kind)
 
 
 def fit_two_values(train: Examples) -> Scaling | None:
@@ -201,19 +204,38 @@ def _fit_identity(train: Examples, kind: Kind) -> Scaling:  # noqa: ARG001 - eve
     return affine(1.0)
 
 
-def _fit_auto(train: Examples, kind: Kind) -> Scaling:
+def _fit_auto(train: Examples, kind: Kind, shape: tuple[int, ...] | None = None) -> Scaling:
     if kind == "given":
         return _fit_by_dtype(train)
     if kind == "pictures" and train.features.dtype == torch.uint8:
         return _divide_by(_full_scale(train))
     bounds = compute_ranges(train)
-    if bounds.in_unit_interval:
+    if kind == "pictures" and (scaling := _fit_channels(bounds, shape)):
+        return scaling
+    ranges = zip(bounds.low.tolist(), bounds.high.tolist(), strict=True) if kind == "table" else [bounds.span]
+    if all(fills_unit_interval(low, high) for low, high in ranges):
         return affine(1.0, span=bounds.span, description=f"{_format_range(bounds.span)}, not scaled")
     if kind == "table":
         return _column_minmax(bounds)
     if bounds.all_integers and bounds.minimum >= 0 and bounds.maximum <= 255:
         return _divide_by(255.0 if bounds.maximum >= BRIGHT_PIXEL else bounds.maximum)
     return _global_minmax(bounds)
+
+
+def _fit_channels(bounds: Ranges, shape: tuple[int, ...] | None) -> Scaling | None:
+    """Return a scaling that maps each channel to [0, 1], or None unless the channels are in different units.
+
+    The channels are the shorter of the first and the last axis, so they may also be the sensors of a recording.
+    """
+    sizes = [size for size in shape or () if size > 1]
+    if len(sizes) < 2 or (len(sizes) == 2 and 2 * min(sizes) > max(sizes)):  # The rows of an image share their unit.
+        return None
+    layout, axis = ((sizes[0], -1), 1) if sizes[0] <= sizes[-1] else ((-1, sizes[-1]), 0)
+    low, high = bounds.low.view(layout), bounds.high.view(layout)
+    low, high = low.amin(axis, keepdim=True).expand_as(low), high.amax(axis, keepdim=True).expand_as(high)
+    if not ((low < high) & (high - low < _MIN_CHANNEL_SHARE * (bounds.maximum - bounds.minimum))).any():
+        return None
+    return _column_minmax(replace(bounds, low=low.flatten(), high=high.flatten()), "channel")
 
 
 def _fit_by_dtype(train: Examples) -> Scaling:
@@ -267,11 +289,11 @@ def _global_minmax(bounds: Ranges) -> Scaling:
     return affine(scale, -low * scale, bounds.span, f"{_format_range(bounds.span)} scaled to [0, 1]")
 
 
-def _column_minmax(bounds: Ranges) -> Scaling:
+def _column_minmax(bounds: Ranges, unit: str = "column") -> Scaling:
     """Return a scaling that maps each column to [0, 1], and a constant column to 0."""
     width = bounds.high - bounds.low
     scale = torch.where(width > 0, 1 / width, 1.0)
-    description = f"{_format_range(bounds.span)} scaled to [0, 1] per column"
+    description = f"{_format_range(bounds.span)} scaled to [0, 1] per {unit}"
     return Scaling(scale, -bounds.low * scale, bounds.span, description)
 
 

@@ -27,6 +27,7 @@ from anabranch.data.formats.catalogue import (
 )
 from anabranch.data.formats.content import Content, Header, Schema
 from anabranch.data.formats.images.idx import read_idx_folder
+from anabranch.data.holdout.plan import HoldoutPlan
 from anabranch.data.labels import Problem, weight_tensor
 from anabranch.data.parts import from_arrays, from_content, widen_integers
 from anabranch.data.preparation import Preparation
@@ -45,7 +46,7 @@ _RUN_FILES = "config.toml", "steps.jsonl"  # Every run directory contains these 
 
 
 _LOADERS: WeakKeyDictionary[Dataset, Callable[..., Dataset]] = WeakKeyDictionary()
-"""For each result of `load`, a function that loads it again with some other arguments.
+"""For each result of `load`, `as_dataset` or `from_torch`, a function that loads it again with some other arguments.
 
 A modified copy of the dataset has no entry, because loading it again would lose the modification.
 """
@@ -84,7 +85,8 @@ def load(
     generative: bool = False,
     mixed_units: bool = False,
     shared: Preparation | None = None,
-    holdout: Holdout = "content",
+    holdout: Holdout = "auto",
+    source: HoldoutPlan | None = None,
     upgrade: Upgrade | None = None,
 ) -> Dataset:
     """Load a named dataset, a data file or a directory of images, and split and scale it for training.
@@ -122,8 +124,9 @@ def load(
         generative: Whether the data are for a model of the features, such as a DBN, which keeps constant columns.
         mixed_units: Whether a table is encoded for an RBM whose visible units suit each column.
         shared: The preparation of a stored run or of a job, which is applied instead of being fitted to these data.
-        holdout: How a table's test rows are chosen: by their "content", or by their positions, either "stratified" or
-            at "random".
+        holdout: How held-out examples are chosen. "auto" keeps copies and groups together, and holds out the latest
+            rows of a table in the order of its dates. "random" draws single examples.
+        source: The plan of the run whose weights are trained further. What it has learned is not held out.
         upgrade: Callback that adapts the reading to a stored run.
 
     Raises:
@@ -140,8 +143,7 @@ def load(
     if target is not None:
         arguments |= _choose_target_defaults(target, arguments)
     dataset = _load(**arguments)
-    _LOADERS[dataset] = partial(_load, **arguments)
-    return dataset
+    return remember_loader(dataset, partial(_load, **arguments))
 
 
 def _choose_target_defaults(target: str, arguments: Mapping[str, Any]) -> dict[str, Any]:
@@ -162,6 +164,12 @@ def _load(name_or_path: str, **arguments: Any) -> Dataset:
         parts = read(name_or_path, config, arguments["test"])
         parts = parts if arguments["narrow"] else widen_integers(parts)
         return assemble(name_or_path, parts, config, find_ids=arguments["find_ids"])
+
+
+def remember_loader(dataset: Dataset, loader: Callable[..., Dataset]) -> Dataset:
+    """Return `dataset`, and store the `loader` that makes it again, so that a stored run can have its own split."""
+    _LOADERS[dataset] = loader
+    return dataset
 
 
 def find_loader(data: object) -> Callable[..., Dataset] | None:
@@ -199,7 +207,7 @@ def load_unscaled(
     generative: bool = False,
     mixed_units: bool = False,
     dtype: torch.dtype = torch.float32,
-    holdout: Holdout = "content",
+    holdout: Holdout = "auto",
     upgrade: Upgrade | None = None,
 ) -> DataSplits:
     """Load and split data like `load`, but leave the features unscaled.
@@ -245,7 +253,7 @@ def build_config(arguments: Mapping[str, Any]) -> DataConfig:
         options |= {"classes": None, "declared_classes": tuple(map(str, classes))}
     config = DataConfig(**options, schema=schema)
     if config.holdout not in get_args(Holdout):
-        raise unknown_name("holdout", config.holdout, get_args(Holdout))
+        raise unknown_name("holdout", config.holdout, ("auto", "random"))
     if config.shared:
         config = read_like(config, config.shared)
     if arguments["upgrade"]:
@@ -311,7 +319,7 @@ def _read_named(name: str, config: DataConfig) -> RawSplits:
         notice(f"Ignoring labels '{config.labels}', because the dataset {name} has fixed labels.")
     if config.header is not None:
         notice(f"Ignoring header '{config.header}', because {name} is not a text table.")
-    return SOURCES[name]()
+    return replace(SOURCES[name](), is_named=True)
 
 
 def _read_path(path: Path, config: DataConfig, test: Path | None, weights: object) -> RawSplits:

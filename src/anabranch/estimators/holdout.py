@@ -2,26 +2,31 @@
 
 from dataclasses import dataclass
 from math import ceil, inf
-from typing import Any
 
 import numpy as np
 import torch
-from sklearn.model_selection import train_test_split
+from scipy.sparse import issparse
 from torch import Tensor, nn
 
+from anabranch.data.holdout.choice import choose_held_out
+from anabranch.data.holdout.copies import Features
+from anabranch.data.holdout.hashing import hash_rows
+from anabranch.data.holdout.plan import HoldoutPlan
+from anabranch.data.holdout.ranking import Candidates, choose_rule, rank_examples
+from anabranch.data.labels import integer_class_names
 from anabranch.data.tensors import batch_to_device
 from anabranch.errors import UsageError
-from anabranch.estimators.inputs import CHUNK, LabeledRows
+from anabranch.estimators.inputs import CHUNK, LabeledRows, Matrix
 from anabranch.kernels import Array
 from anabranch.models.modes import evaluating
 from anabranch.objectives import Outputs
 from anabranch.training.callbacks.base import Callback, Epoch
 
 
-def split_validation_indices(labels: Tensor, fraction: float, random_state: Any) -> tuple[Array, Array]:
+def split_validation_indices(x: Matrix, labels: Tensor, fraction: float, seed: int) -> tuple[Array, Array]:
     """Split the examples, and return the indices of the training set and of the validation set.
 
-    The split is stratified if `labels` is one-dimensional and every class has enough examples. Otherwise it is random.
+    Copies and groups stay together, and each class gets its share if `labels` is one-dimensional.
     """
     examples = len(labels)
     count = ceil(fraction * examples)
@@ -30,12 +35,16 @@ def split_validation_indices(labels: Tensor, fraction: float, random_state: Any)
             f"validation_fraction={fraction:g} holds out {count} of n_samples={examples}, but early stopping needs at "
             "least 2 validation examples and 1 training example. Change the fraction, or pass more data."
         )
-    class_counts = torch.unique(labels, return_counts=True)[1] if labels.dim() == 1 else torch.empty(0)
-    stratify = len(class_counts) and int(class_counts.min()) > 1 and len(class_counts) <= min(count, examples - count)
-    train_indices, validation_indices = train_test_split(
-        np.arange(examples), test_size=count, random_state=random_state, stratify=labels.numpy() if stratify else None
-    )
-    return train_indices, validation_indices
+    if issparse(x):
+        features = Features(hash_rows(x), x.shape[1], lambda rows: x[rows].toarray())
+    else:
+        features = Features.scan(examples, x[0].size, lambda rows: x[rows].reshape(len(rows), -1))
+    class_names = integer_class_names(0, int(labels.max()) + 1) if labels.dim() == 1 else ()
+    titles = [f"column {index + 1}" for index in range(features.width)] if x.ndim == 2 and not issparse(x) else []
+    candidates = Candidates(features, labels.numpy(), class_names, titles)
+    ranking = rank_examples(candidates, choose_rule(candidates, HoldoutPlan("auto", seed)))
+    mask = choose_held_out(ranking, count, fraction)[0]
+    return np.flatnonzero(~mask), np.flatnonzero(mask)
 
 
 @dataclass(frozen=True, eq=False)

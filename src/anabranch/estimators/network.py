@@ -40,6 +40,7 @@ from anabranch.estimators.parameters import (
     get_rate_parameter_name,
     get_schedule,
     get_strategy_name,
+    random_state_to_seed,
     replace_optimizer_settings,
     resolve_estimator_strategy,
     sklearn_error_handling,
@@ -193,7 +194,7 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
             if self.early_stopping:
                 fraction = get_float_parameter(self, "validation_fraction", below=1)
                 train_indices, validation_indices = split_validation_indices(
-                    labels, fraction, workers.sync_seed(self.random_state)
+                    x, labels, fraction, random_state_to_seed(workers.sync_seed(self.random_state))
                 )
                 validation = ValidationSet(wrap_rows(x[validation_indices], labels[validation_indices]), self._outputs)
                 x, labels, weights = (

@@ -94,8 +94,8 @@ def upgrade_definition(content: Mapping[str, Any]) -> dict[str, Any]:
     """Return a job's definition of format 1 as one of format 2. Its options and settings must be dictionaries."""
     options = upgrade_options(content["options"])
     preparation = content["preparation"]
-    if isinstance(rules := options.pop("rules", CURRENT_RULES), int) and rules < CURRENT_RULES:
-        options["holdout"] = find_holdout(rules)
+    rules = options.pop("rules", CURRENT_RULES)
+    options["holdout"] = find_holdout(rules if isinstance(rules, int) else CURRENT_RULES)
     if isinstance(preparation, dict) and not (preparation.get("kind") == "table" and "table" in preparation):
         options["holdout"] = "random"
     settings = {name: upgrade_value(name.split(" ")[0], value) for name, value in content["settings"].items()}

@@ -26,7 +26,14 @@ from anabranch.migrations import first_release
 from anabranch.utils.notices import hiding_notices
 
 _COMMENT = rb"[ \t]*(?:#(?!N/A|DIV/|VALUE!|REF!|NAME\?|NUM!|NULL!)|%|//|@)[^\r\n]*"  # Excel's errors are cells.
-_READINGS = (("content", None), ("stratified", None), ("random", None), ("random", 5), ("random", 3), ("random", 1))
+_READINGS: tuple[tuple[Holdout, int | None], ...] = (
+    ("content", None),
+    ("stratified", None),
+    ("random", None),
+    ("random", 5),
+    ("random", 3),
+    ("random", 1),
+)
 
 
 def find_upgrade(reader: int | None) -> Upgrade | None:
@@ -86,16 +93,21 @@ def _without_comments(path: Path) -> Iterator[Path]:
         yield copy
 
 
-def find_stored_reading(load: Callable[..., Dataset], record: DataRecord) -> tuple[dict[str, Any], Dataset] | None:
+def find_stored_reading(
+    load: Callable[..., Dataset], record: DataRecord, matches: Callable[[Dataset], bool]
+) -> tuple[dict[str, Any], Dataset] | None:
     """Return the arguments with which `load` gives the data of the run with this `record`, and those data.
 
-    Up to 0.8, `anabranch.load` had a default of its own, and a run did not store how it was called.
+    `matches` recognizes them. A run does not store how `anabranch.load` was called, and its defaults have changed.
     """
-    for holdout, reader in _READINGS:
+    readings = _READINGS
+    if record.preparation and (plan := record.preparation.holdout):
+        readings = ((next((holdout for holdout, _ in _READINGS if holdout == plan.rule), "auto"), None),)
+    for holdout, reader in readings:
         arguments = {"holdout": holdout, "upgrade": find_upgrade(reader)}
         with suppress(UsageError, DataError), hiding_notices():
             dataset = first_release.match_first_scaling(load(**arguments, shared=record.preparation), record)
-            if dataset.matches(record):
+            if matches(dataset):
                 return arguments, dataset
     return None
 

@@ -8,7 +8,7 @@ from anabranch.migrations.options import upgrade_arguments, upgrade_options
 
 Json = dict[str, Any]
 
-TERMS_FORMAT = 5
+TERMS_FORMAT = 6
 _HEADERS = {"times as fast": "speed-up", "% wrong": "% error", "MB a worker sent": "MB sent per worker"}
 _LABELS = {"foretold": "predicted", "in step": "synchronous", "pictures": "images"}
 
@@ -18,6 +18,8 @@ def upgrade_terms(stored: Mapping[str, Any]) -> Json:
     number = stored.get("format", 1)
     if number == TERMS_FORMAT:
         return dict(stored)
+    if number == 5:  # It left out the rule that was then the default.
+        return {**stored, "format": TERMS_FORMAT, "holdout": stored.get("holdout") or "content"}
     terms: dict[str, Any] = {"defaults": "plain"} | upgrade_options(stored) | {"format": TERMS_FORMAT}
     options = upgrade_arguments(terms.get("options", ()))
     rules = terms.pop("rules", 1)
@@ -26,8 +28,7 @@ def upgrade_terms(stored: Mapping[str, Any]) -> Json:
     if rules <= 4 and "--target" in options and "--scale" not in options:  # Today's default differs.
         options += ["--scale", "standard"]
     data = options[options.index("--data") + 1] if "--data" in options else ""
-    if (holdout := find_holdout(rules, data)) != "content":
-        terms["holdout"] = holdout
+    terms["holdout"] = find_holdout(rules, data)
     terms["reader"] = rules
     if number < 4:
         terms["is_basic"] = True

@@ -11,7 +11,6 @@ from torch import nn
 
 from anabranch.data import Preparation
 from anabranch.errors import UsageError, flag
-from anabranch.migrations.data import find_stored_holdout
 from anabranch.models import DBN
 from anabranch.training.checkpoint.format import read_state
 from anabranch.training.checkpoint.weights import StoredWeights, check_has_weights, is_final_step, open_weights
@@ -41,10 +40,9 @@ def resolve_source(config: Config) -> Config:
         return config
     folder, source, step = _find_source(config)
     check_has_weights(folder, source, step)
-    if not source.model.description.is_language_model:  # Another way would test on rows that it has learned.
-        record = folder.read_data_record()
-        stored = record.preparation if record else None
-        config = config.with_options(holdout=find_stored_holdout(source.data.holdout, source.data.reader, stored))
+    record = folder.read_data_record()
+    if config.data.holdout == "auto" and record and record.preparation and record.preparation.holdout:
+        config = config.with_options(holdout=source.data.holdout)  # It was the user's choice, and no former default.
     if source.model.description.kind == "dbn":
         return _inherit_stack(config, source)
     if step is not None or is_final_step(folder, step):
@@ -81,6 +79,7 @@ def read_stack_preparation(config: Config) -> Preparation | None:
         return None
     table = stored.table and replace(stored.table, target=None)
     label_column = stored.label_column or None  # It is only a first guess.
+    stored = replace(stored, holdout=None)
     return replace(stored, class_names=(), targets=None, label_column=label_column, table=table, is_shared=True)
 
 

@@ -68,7 +68,7 @@ def inherit_settings[C: Config](config: C, stored: Config | Mapping[str, Any], n
 
 def _should_inherit(name: str, value: Any) -> bool:
     if name in STORED_FACTS:
-        return True
+        return name == "reader" or value == "auto"
     if name == "gibbs_steps":
         return isinstance(value, DefaultInt)
     return (

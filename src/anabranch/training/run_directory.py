@@ -3,6 +3,7 @@
     config.toml          all settings, resolved; also the file that is locked during training
     environment.json     versions, machine and commit
     data.json            fingerprint and preprocessing of the data
+    learned.npy          hashes of the training examples, on which a run with `init_from` is not tested
     steps.jsonl          one line per step and per epoch (see `callbacks/recorder.py`)
     membership.jsonl     for a site of a job: one line per round, and per admission of this site
     checkpoints/000007/  the newest checkpoints (see `checkpoint/format.py`)
@@ -50,7 +51,7 @@ _CHECKPOINT_FILE = (
 )
 _STARTUP_FILE = (
     r"config\.toml|environment\.json|data\.json|steps\.jsonl|membership\.jsonl|report\.html|frozen\.safetensors"
-    r"|trackers\.json|changes\.json|tokenizer-copy/.+|tensorboard/(.+/)?events\.out\.tfevents\.[^/]+"
+    r"|learned\.npy|trackers\.json|changes\.json|tokenizer-copy/.+|tensorboard/(.+/)?events\.out\.tfevents\.[^/]+"
 )
 
 
@@ -74,6 +75,11 @@ class RunDirectory:
     def data(self) -> Path:
         """Path of the file that records the fingerprint and preprocessing of the data."""
         return self.path / "data.json"
+
+    @property
+    def learned(self) -> Path:
+        """Path of the hashes of the examples that the model has learned."""
+        return self.path / "learned.npy"
 
     @property
     def cluster(self) -> Path:
@@ -162,13 +168,13 @@ class RunDirectory:
         Commands that work on a finished run must not overwrite them.
         """
         files = (self.config, self.steps, self.summary, self.model, self.frozen, self.environment, self.data)
-        others = (self.cluster, self.events, self.checkpoints, self.evaluation, self.images, self.report)
+        others = (self.cluster, self.events, self.checkpoints, self.evaluation, self.images, self.report, self.learned)
         return (*files, *others, self.simulation, self.membership, self.trackers, self.changes, self.tokenizer)
 
     def list_common_files(self) -> list[Path]:
         """Return the small files that a copy of the run needs with any checkpoint."""
         files = self.config, self.environment, self.data, self.cluster, self.steps, self.membership, self.changes
-        return list(filter(Path.is_file, (*files, *sorted(self.tokenizer.rglob("*")))))
+        return list(filter(Path.is_file, (*files, self.learned, *sorted(self.tokenizer.rglob("*")))))
 
     def find_tokenizer(self, name: str | None) -> str | None:
         """Return the path of the run's copy if `name` is the folder of its tokenizer and is gone, and else `name`."""

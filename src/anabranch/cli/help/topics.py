@@ -13,7 +13,7 @@ from anabranch.strategies.registry.declaration import AUTO
 from anabranch.training.config.arguments import find_values, list_custom_options
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.parallel import describe_strategies
-from anabranch.training.config.schema import OPTION_DECLARATIONS, STORED_FACTS
+from anabranch.training.config.schema import OPTION_DECLARATIONS
 from anabranch.utils.command_options import CommandOption
 from anabranch.utils.fields import options_of
 from anabranch.utils.formatting import capitalize_first
@@ -24,7 +24,8 @@ from anabranch.utils.option_names import STRATEGY_ALIASES
 GENERAL = {
     "data": (
         "Data",
-        "data target labels problem ignore test-data test-fraction validation-fraction subsample scale class-weight",
+        "data target labels problem ignore test-data test-fraction validation-fraction holdout subsample scale "
+        "class-weight",
     ),
     "training": (
         "Model and training",
@@ -146,7 +147,7 @@ class Topics:
 
     def __init__(self, command: str, options: Sequence[CommandOption]) -> None:
         self._command = command
-        self._options = [each for each in _adapt_options(command, options) if each.name not in STORED_FACTS]
+        self._options = [each for each in _adapt_options(command, options) if each.name != "reader"]
 
     @property
     def index(self) -> dict[str, str]:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, Protocol
 
+from anabranch.data.holdout.columns import SideColumn
 from anabranch.data.tables.encoding import CategoryNames, Encoding
 from anabranch.data.tables.schema import TableSchema
 from anabranch.data.tensors import Array, Origin
@@ -37,6 +38,7 @@ class Content:
         rows: Index in the source table of each row of `x`, or None if no row was dropped.
         raw_cells: Cells of the columns in `Schema.keep`, by name, as strings that are exactly as written.
         unlabeled: Number of rows at the end of `x` that have no label. `y` repeats its first label for them.
+        side_columns: Columns that are no features, but may name groups or hold dates.
     """
 
     x: Array
@@ -56,6 +58,7 @@ class Content:
     rows: Array | None = None
     raw_cells: Mapping[str, Array] = field(default_factory=dict)
     unlabeled: int = 0
+    side_columns: tuple[SideColumn, ...] = ()
 
 
 @dataclass(frozen=True)

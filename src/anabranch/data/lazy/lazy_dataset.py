@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from anabranch.data.examples import Examples, cast_ids, check_finite, in_memory
+from anabranch.data.holdout.hashing import hash_rows
 from anabranch.data.lazy.samples import Sample
 from anabranch.data.lazy.streams import Stream
 from anabranch.data.lazy.torch_datasets import STREAM_SCAN_LENGTH, ItemSource, StreamSource
@@ -44,6 +45,7 @@ class LazyArray(np.ndarray[Any, Any]):
     variable_targets: bool = False  # Whether the shape of the targets varies from batch to batch.
     description: str = ""  # See `LazyExamples`.
     is_corpus: bool = False  # See `LazyExamples`.
+    hashes: Array | None = None  # See `LazyExamples`.
 
     @classmethod
     def of(cls, source: Source, shape: tuple[int, ...], dtype: Any, *, multi_input: bool) -> "LazyArray":
@@ -70,6 +72,7 @@ class LazyArray(np.ndarray[Any, Any]):
             variable_targets=self.variable_targets,
             description=self.description,
             is_corpus=self.is_corpus,
+            hashes=self.hashes,
         )
 
 
@@ -86,6 +89,7 @@ class LazyExamples(Examples):
         variable_targets: Whether targets keep the shape and dtype in which the source returns them.
         description: What an example consists of, such as "token sequences", if its width does not count features.
         is_corpus: Whether the examples are token sequences that are too many to scan. Their labels are not held.
+        hashes: Hash of the inputs of each item of the source, if it has been scanned.
     """
 
     source: Source = field(kw_only=True)
@@ -94,6 +98,7 @@ class LazyExamples(Examples):
     variable_targets: bool = False
     description: str = ""
     is_corpus: bool = False
+    hashes: Array | None = None
 
     @property
     def is_stream(self) -> bool:
@@ -223,7 +228,7 @@ def scan_items(items: ItemSource) -> tuple[LazyArray, Array | None]:
 
     Return a placeholder array for the features, and the labels. Of a corpus, only the first items are read.
     """
-    first_batch, dtypes, targets = None, set[Any](), list[Array]()
+    first_batch, dtypes, targets, hashes = None, set[Any](), list[Array](), list[Array]()
     for rows, sample in items.blocks():
         first_batch = first_batch or sample
         if items.collate is None and rows[-1] + 1 >= STREAM_SCAN_LENGTH and is_corpus(first_batch, len(items)):
@@ -231,6 +236,8 @@ def scan_items(items: ItemSource) -> tuple[LazyArray, Array | None]:
         for array in sample.inputs:
             _check_input(tensor_of(array, "the data"), torch.from_numpy(rows), collated=items.collate is not None)
         dtypes.add(sample.inputs[0].dtype)
+        if items.collate is None:  # Holding out examples would otherwise read them all again.
+            hashes.append(hash_rows(join_inputs(sample)))
         if sample.target is not None:
             targets.append(sample.target)
             collated_sequences = items.collate is not None and sample.target.shape != (1,)
@@ -239,6 +246,7 @@ def scan_items(items: ItemSource) -> tuple[LazyArray, Array | None]:
     assert first_batch is not None  # for the type checker: there is an item
     if items.collate is None:
         features = make_placeholder(items, first_batch, np.result_type(*dtypes))
+        features.hashes = np.concatenate(hashes)
     else:  # A single item does not determine the shapes of a collated batch.
         features = LazyArray.of(items, (len(first_batch.inputs),), np.float32, multi_input=True)
         features.description = (
@@ -251,6 +259,11 @@ def scan_items(items: ItemSource) -> tuple[LazyArray, Array | None]:
     labels = np.concatenate(targets)
     # Only the first labels of a stream are read. They determine the classes and are repeated to the full length.
     return features, np.resize(labels, (len(items), *labels.shape[1:])) if len(labels) < len(items) else labels
+
+
+def join_inputs(batch: Sample) -> Array:
+    """Return all inputs of each example of `batch` as one flat row."""
+    return np.concatenate([x.reshape(len(x), -1) for x in batch.inputs], axis=1)
 
 
 def make_placeholder(source: Source, sample: Sample, dtype: Any) -> LazyArray:

@@ -16,6 +16,7 @@ from anabranch.data.dataset import Dataset
 from anabranch.data.division import FindIds, Pool, RawSplits, assemble
 from anabranch.data.examples import Examples
 from anabranch.data.formats.content import Content, Header
+from anabranch.data.holdout.plan import HoldoutPlan
 from anabranch.data.labels import Problem, is_regression, weight_tensor
 from anabranch.data.lazy.columns import Collate, Columns
 from anabranch.data.lazy.lazy_dataset import LazyArray
@@ -26,7 +27,7 @@ from anabranch.data.program.conversion import arrays_from_pair, arrays_from_torc
 from anabranch.data.program.items import as_torch_dataset
 from anabranch.data.program.loader import unwrap_loader
 from anabranch.data.scaling import Binary, Scale, Scaling, keep_ids
-from anabranch.data.sources import build_config, find_table_option, read
+from anabranch.data.sources import build_config, find_table_option, read, remember_loader
 from anabranch.data.tables.frames import align_test_columns, features_of, is_frame, is_table, table_content
 from anabranch.data.tables.separate_test import add_test_frame
 from anabranch.data.tensors import Array, looks_like_classes
@@ -120,7 +121,8 @@ def as_dataset(
     mixed_units: bool = False,
     classes: int | Sequence[str] | None = None,
     shared: Preparation | None = None,
-    holdout: Holdout = "content",
+    holdout: Holdout = "auto",
+    source: HoldoutPlan | None = None,
     upgrade: Upgrade | None = None,
 ) -> tuple[Dataset, Shape | None]:
     """Convert arrays, tensors, a DataFrame, a PyTorch dataset or loader, or a name or path to a `Dataset`.
@@ -162,8 +164,9 @@ def as_dataset(
         mixed_units: Whether a table is encoded for an RBM whose visible units suit each column.
         classes: Number of classes, or their names. Default: inferred from the labels.
         shared: The preparation of a stored run or of a job, which is applied instead of being fitted to these data.
-        holdout: How a table's test rows are chosen: by their "content", or by their positions, either "stratified" or
-            at "random".
+        holdout: How held-out examples are chosen. "auto" keeps copies and groups together, and holds out the latest
+            rows of a table in the order of its dates. "random" draws single examples.
+        source: The plan of the run whose weights are trained further. What it has learned is not held out.
         upgrade: Callback that adapts the reading to a stored run.
 
     Returns:
@@ -182,8 +185,13 @@ def as_dataset(
         >>> len(dataset.train), len(dataset.test), dataset.classes, shape
         (80, 20, 3, (1, 8, 8))
     """
-    config = build_config(locals())
-    build = partial(_build_dataset, weights=weights, pool=pool, find_ids=find_ids)
+    arguments = dict(locals())
+    config = build_config(arguments)
+
+    def build(name: str, parts: RawSplits, config: DataConfig) -> Dataset:
+        dataset = _build_dataset(name, parts, config, weights=weights, pool=pool, find_ids=find_ids)
+        return remember_loader(dataset, lambda **changes: as_dataset(**arguments | changes)[0])
+
     if collate_fn is not None and (isinstance(data, str | Dataset | tuple) or is_frame(data)):
         raise UsageError(
             f"collate_fn merges items into batches, but the data are a {type(data).__name__}. Pass a list of items or "
@@ -318,7 +326,8 @@ def _resolve_config(content: Content, config: DataConfig, as_pictures: Callable[
         )
     if config.own_module and scale == "auto" and x.dtype.kind in "iu" and x.dtype.itemsize >= _MIN_ID_BYTES:
         scale = "auto" if as_pictures is not None and as_pictures(x) else "none"
-    return replace(config, holdout="random", scale=scale, problem="regression" if regressed else "classification")
+    holdout: Holdout = "auto" if config.holdout == "auto" else "random"  # Stored runs have split arrays at random.
+    return replace(config, holdout=holdout, scale=scale, problem="regression" if regressed else "classification")
 
 
 def _has_fractions(y: Array) -> bool:

@@ -1,7 +1,8 @@
 """PyTorch's `DataLoader` and `Dataset` as sources of data."""
 
 from collections.abc import Callable, Sequence, Sized
-from functools import lru_cache
+from dataclasses import replace
+from functools import lru_cache, partial
 from typing import Any, cast
 
 import numpy as np
@@ -28,6 +29,7 @@ from anabranch.data.lazy.samples import array_of
 from anabranch.data.lazy.torch_datasets import ItemSource, StreamSource
 from anabranch.data.parts import from_arrays
 from anabranch.data.scaling import Scale
+from anabranch.data.sources import remember_loader
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError
 from anabranch.seeding import derive_seed, private_generators
@@ -170,10 +172,19 @@ def from_torch(
         UsageError: A dataset has no length, or an option is invalid.
         DataError: The items have different shapes, or the labels are not integers.
     """
+    config = DataConfig(seed=seed, test_fraction=test_fraction, scale=scale, classes=classes)
+    load = partial(_load_from_torch, train, test, name, config)
+    return remember_loader(load(), load)
+
+
+def _load_from_torch(
+    train: TorchDataset[Any], test: TorchDataset[Any] | None, name: str, config: DataConfig, **changes: Any
+) -> Dataset:
+    changes.pop("upgrade", None)  # It concerns only files.
     x, y = arrays_of(train, f"the training set of {name}")
     x_test, y_test = (None, None) if test is None else arrays_of(test, f"the test set of {name}")
     parts = from_arrays(x, y, x_test, y_test, name)
-    return assemble(name, parts, DataConfig(seed=seed, test_fraction=test_fraction, scale=scale, classes=classes))
+    return assemble(name, parts, replace(config, **changes))
 
 
 def arrays_of(dataset: TorchDataset[Any], data_name: str) -> tuple[Array, Array | None]:

@@ -7,7 +7,7 @@ import numpy as np
 import torch
 
 from anabranch.data.examples import Examples
-from anabranch.data.ranges import iter_feature_chunks
+from anabranch.data.ranges import fills_unit_interval, iter_feature_chunks
 from anabranch.data.scaling import Scale
 from anabranch.data.tables.columns import (
     DAY,
@@ -67,7 +67,7 @@ def fit_typed_encoding(train: Examples, words: CategoryNames, names: Sequence[st
     Missing values must be NaN, and categorical columns must hold indices into their `words`.
     """
     if options.scale == "auto" and all(
-        index in words or not ((values < 0) | (values > 1)).any() for index, _, values in _iter_columns(train, names)
+        index in words or _needs_no_scaling(values) for index, _, values in _iter_columns(train, names)
     ):
         options = replace(options, scale="none")  # The values may be probabilities.
     columns = []
@@ -107,6 +107,11 @@ def _iter_columns(train: Examples, names: Sequence[str]) -> Iterator[tuple[int, 
     for index, stored in enumerate(train.features.numpy().T):
         values = stored.copy() if train.rows is None else stored[train.rows.numpy()]
         yield index, names[index] if names else f"feature {index + 1}", values
+
+
+def _needs_no_scaling(values: Array) -> bool:
+    present = values[~np.isnan(values)]
+    return not len(present) or fills_unit_interval(float(present.min()), float(present.max()))
 
 
 def _holds_codes(values: Array) -> bool:

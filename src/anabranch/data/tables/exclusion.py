@@ -17,6 +17,7 @@ _MIN_OFFSET_ROWS = 100  # Fewer consecutive numbers that start above 1 may be a 
 _YEARS = range(1500, 2101)
 _SAMPLED_ROWS = 256  # Number of rows that rule out most columns of a wide table at once.
 _MIN_SUMMED_ROWS = 5
+_MAX_ROUNDING = 0.01
 _TOTAL = re.compile(r"\W*(?:grand )?(?:total|sum|gesamt)", re.IGNORECASE)
 _KEY_NAME = re.compile(r"(?:.*[ _.-])?(?:no|nr|number|key|code|uuid)\.?|.*id", re.IGNORECASE)
 _NOT_KEY_NAME = re.compile(r".*(?:paid|bid|acid|oid|lipid|liquid|fluid|solid|humid|grid|valid)", re.IGNORECASE)
@@ -99,6 +100,7 @@ def _ends_with_sum(table: Table, index: int) -> bool:
         values = np.array([_to_amount(text) for text in texts])[codes]
     total, others = values[-1], np.nan_to_num(values[:-1])
     rounding = 0.005 * np.sqrt(len(others)) * (np.nan_to_num(values) % 1).any()  # of cells shown with two decimals
+    rounding = min(rounding, _MAX_ROUNDING * abs(total))  # Small fractions would all pass for a total.
     return bool(np.count_nonzero(others) > 2 and abs(total - others.sum()) <= rounding + 1e-9 * abs(total))
 
 

@@ -1,6 +1,7 @@
 """Reading of a table by column types, which are inferred from the training table and applied to all later ones."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -8,6 +9,8 @@ import numpy as np
 import pandas as pd
 
 from anabranch.data.formats.content import Content, Schema
+from anabranch.data.holdout.columns import SideColumn
+from anabranch.data.holdout.hashing import hash_categories
 from anabranch.data.labels import MAX_AUTO_CLASSES, PLAUSIBLE_CLASSES, find_name_indices, weight_tensor
 from anabranch.data.tables import matching, roles
 from anabranch.data.tables.cells import parse_cell, read_categories, read_numbers
@@ -107,8 +110,30 @@ def _read_training_table(
     known = TableSchema(tuple(columns), column)
     features = {column.position: column for column in known.features}
     roles.check_has_features(table, list(features))
+    side_columns = _read_side_columns(table, known)
     content = _build_content(table, features, known, label_index, notes, unify_spaces=True)
-    return replace(content, y=y, rows=rows, weights=weights, unlabeled=unlabeled)
+    return replace(content, y=y, rows=rows, weights=weights, unlabeled=unlabeled, side_columns=side_columns)
+
+
+def _read_side_columns(table: Table, known: TableSchema) -> tuple[SideColumn, ...]:
+    """Return the columns that the user has ignored or that are named like IDs, if `table` has them."""
+    side_columns = []
+    for column in known.columns:
+        is_ignored = column.type == "ignored" and column.reason == _REQUESTED
+        if not (is_ignored or (column.type == "identifier" and roles.has_id_name(column.name))):
+            continue
+        index = find_name_indices([column.name], table.names)[0] if column.name and table.names else column.position
+        if index is None or index not in table.columns:
+            continue
+        with suppress(DataError):  # It may be ignored because it cannot be read.
+            inferred = TypeInference(table, []).infer(index)
+            if inferred.type == "date" or table.is_parsed(index):
+                values = read_numbers(table, index, inferred).astype(np.float64)
+            else:
+                names, codes = table.factorize(index)
+                values = hash_categories(names)[codes]
+            side_columns.append(SideColumn(column.title, values, inferred.type == "date"))
+    return tuple(side_columns)
 
 
 def _add_unlabeled(
@@ -393,8 +418,9 @@ def _read_new_table(
     elif weights is not None and rows is not None:
         weights = weights[rows]
     unify_spaces = schema.is_training and not schema.is_verbatim
+    side_columns = () if predicting else _read_side_columns(table, known)
     content = _build_content(table, features, known, label_index, notes, unify_spaces=unify_spaces)
-    return replace(content, y=y, rows=rows, weights=weights, unlabeled=unlabeled)
+    return replace(content, y=y, rows=rows, weights=weights, unlabeled=unlabeled, side_columns=side_columns)
 
 
 def _place_target(table: Table, known: TableSchema, indices: Sequence[int], label_index: int | None) -> int:

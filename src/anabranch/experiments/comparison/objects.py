@@ -214,7 +214,7 @@ def _hold_out_validation(dataset: Dataset, config: Config) -> Dataset:
             "Learning rates are tuned on a validation set, but one cannot be split from an IterableDataset or a "
             "DataLoader with a custom sampler. Pass other examples as the validation argument."
         )
-    dataset = with_validation_split(dataset, config.data.validation_fraction, config.training.seed)
+    dataset = with_validation_split(dataset, config.data.validation_fraction, config.training.seed, config.data.holdout)
     assert dataset.validation is not None
     return dataclasses.replace(dataset, test=dataset.validation, validation=None)
 

@@ -55,7 +55,7 @@ def get_epoch_limit(epochs: int, max_steps: int | None) -> int | None:
 
 
 STORED_FACTS = ("holdout", "reader")
-"""The options that a run gets from a stored one, and that the help does not show."""
+"""The options that a run gets from a stored one. The help does not show `reader`."""
 
 
 @dataclass(frozen=True)
@@ -132,8 +132,10 @@ class DataOptions:
     Pass a preset (digits, photos) or comma-separated transforms.
     Maximum change in either direction: rotate=15 (degrees), scale=0.12, shear=0.2 (fractions), shift=2 (pixels).
     Others: elastic=34:4 (alpha:sigma), flip (horizontal), crop=4 (pixels). See docs/reference/data.md."""
-    holdout: Holdout = "content"
-    """How the test rows of a table are chosen. A stored run keeps its way, and passes it on with its weights."""
+    holdout: Annotated[Holdout, tyro.conf.arg(metavar="{auto,random}")] = "auto"
+    """How to choose the test and validation examples.
+    auto: keep copies and groups, such as patients, together; of a table in the order of its dates, take the latest.
+    random: draw single examples, and keep any copies of training examples in --test-data."""
     reader: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
     """The reader of the data that a migration has given to a stored run."""
 

@@ -1,11 +1,14 @@
 """Data setup for a run: loading, the validation split, example weights, and consistency checks between ranks."""
 
+import io
 import math
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -21,18 +24,24 @@ from anabranch.data import (
     with_validation_split,
 )
 from anabranch.data.division import FindIds
+from anabranch.data.holdout.plan import HoldoutPlan
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.errors import DataError, UsageError, flag, unknown_name
+from anabranch.migrations.data import find_stored_holdout
 from anabranch.migrations.first_release import match_first_scaling
 from anabranch.objectives.numerics import Numerics
 from anabranch.objectives.outputs import append_sample_weights
 from anabranch.training.build import build_unchecked_model
+from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.schema import Config
+from anabranch.training.initial_weights import is_needed, open_source_run
 from anabranch.training.inputs.text_data import load_text_data
 from anabranch.training.inspection.input_types import make_id_finder
 from anabranch.training.model_advice import suggesting_language_model
 from anabranch.training.run_directory import RunDirectory
+from anabranch.utils.files import write_bytes
 from anabranch.utils.formatting import split_names
+from anabranch.utils.notices import hiding_notices
 from anabranch.utils.status import log_wrapped, logger
 
 load: Callable[..., Dataset] = cast(Any, sources.load).__wrapped__  # The wrapper would spell options as in Python.
@@ -48,13 +57,34 @@ def load_data(config: Config, data_note: DataRecord | None = None, shared: Prepa
         log_dataset(dataset := load_text_data(config, config.data.data, record=data_note))
         return dataset
     with suggesting_language_model(config, config.data.data, is_adopted=shared is not None):
-        dataset = _load(config, data_note, data_note.preparation if data_note else shared)
+        dataset = _load(config, data_note, data_note.preparation if data_note else shared, read_source_plan(config))
     dataset = match_first_scaling(dataset, data_note)
     log_dataset(dataset)
     return with_validation(dataset, config)
 
 
-def _load(config: Config, data_note: DataRecord | None, shared: Preparation | None) -> Dataset:
+def read_source_plan(config: Config) -> HoldoutPlan | None:
+    """Return the plan of the run whose weights `config` starts from, with what it has learned if that can be found."""
+    if not is_needed(config) or (record := (folder := open_source_run(config)[0]).read_data_record()) is None:
+        return None
+    source, stored = folder.read_config(), record.preparation
+    rule = find_stored_holdout(source.data.holdout, source.data.reader, stored)
+    plan = (stored and stored.holdout) or HoldoutPlan(rule, source.training.seed)
+    with suppress(OSError, ValueError, EOFError):
+        return replace(plan, learned=np.load(folder.learned))
+    if source.data.data.startswith(PYTHON_OBJECT_PREFIX) or source.model.description.is_language_model:
+        return plan
+    with suppress(UsageError, DataError), hiding_notices():  # That run has no hashes, but its data may still exist.
+        dataset = _load(source, record, stored, replace(plan, learned=np.empty(0, np.int64)))
+        dataset = _split_validation(match_first_scaling(dataset, record), source)
+        if dataset.ranking and dataset.matches(record):
+            return replace(plan, learned=dataset.ranking.list_learned())
+    return plan
+
+
+def _load(
+    config: Config, data_note: DataRecord | None, shared: Preparation | None, source: HoldoutPlan | None
+) -> Dataset:
     options, held_out_fraction = config.data, config.monitored_fraction
     return load(
         options.data,
@@ -62,6 +92,7 @@ def _load(config: Config, data_note: DataRecord | None, shared: Preparation | No
         scale=options.scale,
         classes=options.listed_classes,
         shared=shared,
+        source=source,
         validation_fraction=0.0 if held_out_fraction else options.validation_fraction,
         dtype=config.training.feature_dtype,
         binarise=options.binarise,
@@ -84,14 +115,24 @@ def make_config_id_finder(config: Config, data_note: DataRecord | None) -> FindI
 
 def with_validation(dataset: Dataset, config: Config) -> Dataset:
     """Split a validation set off the training set if the run needs one to stop early or to select an epoch."""
-    if not (fraction := config.monitored_fraction) or config.model.description.is_language_model:
+    if not config.monitored_fraction or config.model.description.is_language_model:
         return dataset  # `load_text_data` has already held out consecutive text.
-    split_dataset = with_validation_split(dataset, fraction, config.training.seed)
+    split_dataset = _split_validation(dataset, config)
     logger.info(
         f"Holding out {len(split_dataset.validation or ()):,} training examples to choose when to stop or which epoch "
         f"to keep. The result is measured on the {len(split_dataset.test):,} test examples."
     )
     return split_dataset
+
+
+def _split_validation(dataset: Dataset, config: Config) -> Dataset:
+    fraction = config.monitored_fraction
+    return with_validation_split(dataset, fraction, config.training.seed, config.data.holdout) if fraction else dataset
+
+
+def is_run_data(config: Config, record: DataRecord, dataset: Dataset) -> bool:
+    """Return whether `dataset`, with or without the validation set of `config`, is that of a run with this `record`."""
+    return dataset.matches(record) or _split_validation(dataset, config).matches(record)
 
 
 def log_dataset(dataset: Dataset) -> None:
@@ -108,6 +149,7 @@ def check_same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory |
     if comm.rank == 0 and folder:
         check_data_unchanged(dataset, folder)
         if folder.read_data_record() is None:
+            _write_learned(dataset, folder)
             folder.write_data_record(DataRecord(dataset.fingerprint, dataset.preparation))
     expected = Fingerprint.from_json(broadcast_text(get_untimed(comm), dataset.fingerprint.as_json()))
     if difference := expected.difference(dataset.fingerprint):
@@ -115,6 +157,12 @@ def check_same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory |
             f"{_describe(dataset)} on rank {comm.rank} differs from the one on rank 0 ({difference}). Give all "
             "ranks the same data, or call anabranch.fit with partitioned=True to train on one partition per rank."
         )
+
+
+def _write_learned(dataset: Dataset, folder: RunDirectory) -> None:
+    if dataset.ranking and not dataset.partitions and (hashes := dataset.ranking.list_learned()) is not None:
+        np.save(content := io.BytesIO(), hashes)
+        write_bytes(folder.learned, content.getvalue())
 
 
 def _describe(dataset: Dataset) -> str:

@@ -136,7 +136,7 @@ def _fit_global_scaling(comm: Communicator, splits: DataSplits, scale: Scale) ->
     train, local_ranges = splits.train, compute_ranges(splits.train)
     extremes = all_gather_rows(comm, torch.stack([local_ranges.low, local_ranges.high]).to(train.features.dtype))
     if scale not in ("standard", "robust"):
-        return fit(scale, Examples(extremes), splits.kind)
+        return fit(scale, Examples(extremes), splits.kind, splits.shape)
     # Measuring from an actual data value keeps the mean of a constant column exact.
     count, origin = sum(all_gather_object(comm, len(train))), extremes[0].double()
 

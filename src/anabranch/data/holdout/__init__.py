@@ -1,0 +1,1 @@
+"""The choice of the examples that are held out for testing and validation."""
