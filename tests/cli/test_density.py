@@ -75,15 +75,15 @@ def test_incompatible_rbm_options_are_usage_errors(options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ["by position", "by content"])
-def test_potts_rbm_can_score_impute_and_sample_categorical_data(order, monkeypatch):
+def test_potts_rbm_can_score_impute_and_sample_categorical_data(order):
     kind = np.random.default_rng(0).integers(0, 3, 300)
     table = pd.DataFrame({"kind": np.array(["fish", "bird", "dog"])[kind], "legs": 2 * kind, "wet": (kind == 0) * 1})
     seeds = "012"  # The score of so short a run varies by 0.1 between seeds, so the median one counts.
+    holdout = "auto"
     if order == "by position":
-        monkeypatch.setattr("anabranch.data.tables.holdout.order_by_content", lambda *_: None)
-        seeds = "0"
+        seeds, holdout = "0", "stratified"
     for seed in seeds:
-        options = {"labels": "none", "units": "potts", "centred": True, "progress": False}
+        options = {"labels": "none", "units": "potts", "centred": True, "holdout": holdout, "progress": False}
         anabranch.fit("dbn", table, seed=int(seed), out=seed, **options)
     ranked = sorted(map(anabranch.Density.load, seeds), key=lambda each: each.score_samples(table).mean())
     density = ranked[len(ranked) // 2]

@@ -111,7 +111,7 @@ def test_every_option_is_listed_once_under_a_topic(command, show):
     if rejected:
         rejected |= {"join", "token-file", "site", "start-sites", "min-sites", "deadline", "backup", "split-batches"}
     assert sorted(find_listed(page)) == sorted(
-        {option.name for option in list_options(KINDS[command])} - rejected - {"holdout", "reader"}
+        {option.name for option in list_options(KINDS[command])} - rejected - {"reader"}
     )
     assert command != "train" or "Other options" not in page
 

@@ -1,5 +1,7 @@
 """Copies of the same data that were sorted or saved in another way."""
 
+from dataclasses import replace
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -48,7 +50,7 @@ def test_sorted_table_is_the_same_data_unless_its_rows_are_held_out_by_position(
 
 def test_seed_chooses_other_test_rows_and_an_edit_moves_few(tmp_path):
     first = load(make_table(), tmp_path / "a.csv")
-    reseeded = load(make_table(), tmp_path / "a.csv", seed=1, shared=first.preparation)
+    reseeded = load(make_table(), tmp_path / "a.csv", seed=1, shared=replace(first.preparation, holdout=None))
     shorter = load(make_table()[3:], tmp_path / "b.csv", shared=first.preparation)
     assert len(list_rows(first.test) & list_rows(reseeded.test)) < 25
     assert len(list_rows(first.test) & list_rows(shorter.train)) <= 3

@@ -19,7 +19,7 @@ def test_data_json_contents_survive_saving_and_loading(tmp_path: Path) -> None:
     assert dataset.preparation is not None
     text = DataRecord(compute_fingerprint(dataset.train, dataset.test, dataset.classes), dataset.preparation).as_json()
     stored = json.loads(text)
-    assert stored["format"] == 12
+    assert stored["format"] == 13
     assert [stored[name] for name in ("examples", "test_examples", "features", "classes")] == [24, 6, 3, 3]
     record = DataRecord.from_json(text)
     assert record.preparation is not None

@@ -8,7 +8,6 @@ import torch
 from estimators_data import CLOUDS, NAMES, NUMBERS
 from scipy.sparse import csr_matrix
 from sklearn.base import clone
-from sklearn.model_selection import train_test_split
 
 from anabranch import DBNClassifier, MLPClassifier
 from anabranch.estimators.holdout import split_validation_indices
@@ -16,12 +15,12 @@ from anabranch.strategies import Averaging
 
 MLP = MLPClassifier((8,), max_iter=60, batch_size=5, random_state=5, early_stopping=True, validation_fraction=0.25)
 DBN = DBNClassifier((8,), pretrain_iter=2, max_iter=60, batch_size=5, random_state=5, early_stopping=True)
-VALIDATION_ROWS = train_test_split(np.arange(60), test_size=15, random_state=5, stratify=NUMBERS)[1]
-"""Indices of the examples that `MLP` holds out for validation."""
+TRAINING_ROWS, VALIDATION_ROWS = split_validation_indices(CLOUDS, torch.tensor(NUMBERS), 0.25, 5)
+"""Indices of the examples that `MLP` trains on, and of those that it holds out for validation."""
 
 # Random labels can only be memorized, so the validation score fluctuates.
 NOISE = np.random.RandomState(2).randint(0, 3, 60)
-NOISE_VALIDATION_ROWS = train_test_split(np.arange(60), test_size=15, random_state=5, stratify=NOISE)[1]
+NOISE_VALIDATION_ROWS = split_validation_indices(CLOUDS, torch.tensor(NOISE), 0.25, 5)[1]
 
 
 @pytest.mark.slow
@@ -61,25 +60,33 @@ def test_improvement_below_tol_does_not_reset_patience() -> None:
 
 
 def test_validation_examples_are_not_used_for_training() -> None:
-    """Changing the validation examples changes the validation scores but not the training loss."""
-    other = CLOUDS.copy()
-    other[VALIDATION_ROWS] = 0.5
     options = {"max_iter": 3, "n_iter_no_change": np.inf}
-    one, two = (clone(MLP).set_params(**options).fit(x, NAMES) for x in (CLOUDS, other))
-    assert one.loss_curve_ == two.loss_curve_
-    assert one.validation_scores_ != two.validation_scores_
+    stopping = clone(MLP).set_params(**options).fit(CLOUDS, NAMES)
+    plain = clone(MLP).set_params(early_stopping=False, **options).fit(CLOUDS[TRAINING_ROWS], NAMES[TRAINING_ROWS])
+    assert stopping.loss_curve_ == plain.loss_curve_
+    assert stopping.score(CLOUDS[VALIDATION_ROWS], NAMES[VALIDATION_ROWS]) == pytest.approx(
+        max(stopping.validation_scores_)
+    )
+
+
+@pytest.mark.parametrize("convert", [np.asarray, csr_matrix])
+def test_copies_are_not_divided_between_training_and_validation(convert) -> None:
+    x, labels = np.tile(CLOUDS, (3, 1)), torch.tensor(NOISE).repeat(3)
+    train, validation = split_validation_indices(convert(x), labels, 0.25, 5)
+    assert not set(train % 60) & set(validation % 60)
+    assert len(validation) == 45
 
 
 def test_validation_split_is_stratified() -> None:
     labels = torch.tensor([0] * 80 + [1] * 20)
-    train, validation = split_validation_indices(labels, 0.1, 0)
+    train, validation = split_validation_indices(np.arange(100)[:, None], labels, 0.1, 0)
     assert np.bincount(labels[validation]).tolist() == [8, 2]
     assert sorted([*train, *validation]) == list(range(100))
 
 
 @pytest.mark.parametrize("labels", [[0] * 30 + [1], list(range(10)) * 3], ids=["singleton class", "many classes"])
 def test_validation_split_has_the_requested_size_when_stratification_is_impossible(labels: list[int]) -> None:
-    train, validation = split_validation_indices(torch.tensor(labels), 0.1, 0)
+    train, validation = split_validation_indices(CLOUDS[: len(labels)], torch.tensor(labels), 0.1, 0)
     assert len(validation) == (4 if len(labels) == 31 else 3)
     assert len(train) + len(validation) == len(labels)
 

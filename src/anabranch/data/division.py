@@ -30,7 +30,7 @@ from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.lazy.torch_datasets import ItemSource
 from anabranch.data.preparation import NO_TEST_SET, Preparation
 from anabranch.data.ranges import Kind, has_far_tails
-from anabranch.data.scaling import Scale, Scaling, affine, check_unscaled, fit, fit_two_values, keep_ids
+from anabranch.data.scaling import Scale, Scaling, affine, check_unscaled, fit, fit_two_values, keep_ids, raise_contrast
 from anabranch.data.tables.column_fitting import FitOptions, fit_encoding, fit_typed_encoding
 from anabranch.data.tables.column_summary import describe_encoding, describe_scaling
 from anabranch.data.tables.columns import encoded_width, is_typed
@@ -244,7 +244,7 @@ def _fit_preparation(
         division, scaling = pool(division, scale)
     elif scale == "auto" and (encoding := _fit_compression(division, config)):
         division = _apply_encoding(_report_encoding(division, encoding), parts, encoding, config.dtype)
-        scaling = affine(1.0, description=describe_scaling(encoding, scale))
+        scaling = affine(1.0, description=describe_scaling(encoding, _get_table_scale(scale, config)))
     else:
         scaling = _fit_scaling(division, scale, config)
     if ids:
@@ -335,7 +335,11 @@ def _fit_compression(division: DataSplits, config: DataConfig) -> Encoding:
         return ()
     if not has_far_tails(train):
         return ()
-    options = FitOptions(scale="auto", generative=config.generative, binary_two_values=_wants_binary_inputs(config))
+    options = FitOptions(
+        scale=_get_table_scale("auto", config),
+        generative=config.generative,
+        binary_two_values=_wants_binary_inputs(config),
+    )
     encoding = fit_typed_encoding(train, {}, division.columns, options)
     return encoding if any(column.number and column.number.knots for column in encoding) else ()
 
@@ -348,7 +352,10 @@ def _fit_scaling(division: DataSplits, scale: Scale, config: DataConfig) -> Scal
         keeps_floats = division.kind == "given" and train.features.is_floating_point() and not config.mixed_units
         if not keeps_floats and (scaling := fit_two_values(train)):
             return scaling
-    return fit(scale, train, division.kind, division.shape)
+    scaling = fit(scale, train, division.kind, division.shape)
+    if scale == "auto" and config.generative and division.kind == "pictures" and train.features.is_floating_point():
+        return scaling if config.binarise else raise_contrast(scaling, train)
+    return scaling
 
 
 def _get_table_scale(scale: Scale, config: DataConfig) -> Scale:

@@ -13,7 +13,7 @@ from anabranch.data.examples import FLOAT32_LIMIT_BYTES, Examples
 from anabranch.data.formats.content import Content
 from anabranch.data.labels import encode_known_labels, encode_labels, is_regression, parse_labels, weight_tensor
 from anabranch.data.lazy.lazy_dataset import LazyArray
-from anabranch.data.ranges import Kind, Ranges, compute_ranges, infer_data_kind, is_faint
+from anabranch.data.ranges import Kind, Ranges, compute_ranges, infer_data_kind
 from anabranch.data.scaling import BRIGHT_PIXEL
 from anabranch.data.tensors import (
     Array,
@@ -112,10 +112,6 @@ def from_content(
     found = kind
     if content.words is None and not (keep_features and (config.holdout == "random" or train.mapped)):
         found = infer_data_kind(train, pictures=content.images or content.x.ndim > 2, names=content.columns)
-    if found == "pictures" and content.x.ndim == 2 and not content.images and config.generative and not keep_features:
-        # Binary units learn nothing from faint rows unless each column has a scaling of its own.
-        is_table = config.shared.kind == "table" if config.shared else is_faint(train)
-        found = "table" if is_table else found
     if not keep_features:
         kind = found
         train, test = normalize_dtypes(train, test, kind, data_name)

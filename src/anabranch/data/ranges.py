@@ -79,18 +79,16 @@ def fills_unit_interval(low: float, high: float) -> bool:
     return low >= 0 and high <= 1 and not 0 < high - low < _MIN_UNIT_SHARE
 
 
-def is_faint(train: Examples) -> bool:
-    """Return whether most features that vary cover little of [0, 1], as the fractions of a spectrum do."""
-    bounds = compute_ranges(train)
-    lengths = (bounds.high - bounds.low)[bounds.high > bounds.low]
-    return bool(len(lengths) and lengths.median() < _MIN_UNIT_SHARE)
+def sample_features(train: Examples) -> Tensor:
+    """Return the features of evenly spaced examples, as float64."""
+    count = min(len(train), max(_MIN_SAMPLE, _MAX_SAMPLE_VALUES // train.width))
+    return train.take(torch.linspace(0, len(train) - 1, count, dtype=torch.float64).long(), torch.float64).x
 
 
 def has_far_tails(train: Examples) -> bool:
     """Return whether a few values of some feature would squeeze the others into a small part of its range."""
-    count = min(len(train), max(_MIN_SAMPLE, _MAX_SAMPLE_VALUES // train.width))
-    sample = train.take(torch.linspace(0, len(train) - 1, count, dtype=torch.float64).long(), torch.float64).x
-    low, high = (sample.kthvalue(1 + int(share * (count - 1)), 0).values for share in (_TAIL, 1 - _TAIL))
+    sample = sample_features(train)
+    low, high = (sample.kthvalue(1 + int(share * (len(sample) - 1)), 0).values for share in (_TAIL, 1 - _TAIL))
     bounds = compute_ranges(train)
     return bool(((low < high) & (high - low < _MIN_BULK_SHARE * (bounds.high - bounds.low))).any())
 

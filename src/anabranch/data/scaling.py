@@ -21,7 +21,14 @@ import torch
 from torch import Tensor
 
 from anabranch.data.examples import Examples, IdType, in_memory
-from anabranch.data.ranges import Kind, Ranges, compute_ranges, fills_unit_interval, iter_feature_chunks
+from anabranch.data.ranges import (
+    Kind,
+    Ranges,
+    compute_ranges,
+    fills_unit_interval,
+    iter_feature_chunks,
+    sample_features,
+)
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.seeding import generator
 
@@ -31,6 +38,7 @@ Binary = Literal["threshold", "inverted", "sampled"]
 _BINARY_STREAM = int.from_bytes(b"binary")
 BRIGHT_PIXEL = 64  # Images whose brightest pixel reaches this value are assumed to use the range 0 to 255.
 _MIN_CHANNEL_SHARE = 0.25  # A channel that covers less of the overall range has another unit.
+_MIN_CONTRAST = 0.15  # variance of the features, relative to that of binary samples with their means
 
 
 @dataclass(frozen=True, eq=False)
@@ -152,6 +160,17 @@ def fit(rule: Scale, train: Examples, kind: Kind = "given", shape: tuple[int, ..
     if rule not in _RULES:
         raise unknown_name("scale", rule, _RULES)
     return _fit_auto(train, kind, shape) if rule == "auto" else _RULES[rule](train, kind)
+
+
+def raise_contrast(scaling: Scaling, train: Examples) -> Scaling:
+    """Return `scaling`, or one for each feature if it leaves `train` with too little contrast for binary units.
+
+    Such units are sampled, and that noise would hide the differences between the examples.
+    """
+    x = scaling.transform(sample_features(train))
+    mean = x.mean(0)
+    is_faint = x.var(0, correction=0).sum() < _MIN_CONTRAST * (mean * (1 - mean)).sum()
+    return _column_minmax(compute_ranges(train), "feature") if is_faint and (x != x[0]).any() else scaling
 
 
 def fit_two_values(train: Examples) -> Scaling | None:

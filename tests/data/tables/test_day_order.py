@@ -18,8 +18,7 @@ def make_table(form, start="2021-01-01", days=90):
 
 
 def fit(form):
-    with pytest.warns(Notice, match="The test rows are drawn at random"):
-        return anabranch.fit("mlp", make_table(form), target="visitors", epochs=1, progress=False)
+    return anabranch.fit("mlp", make_table(form), target="visitors", epochs=1, progress=False)
 
 
 @pytest.mark.parametrize(

@@ -129,7 +129,7 @@ def test_a_stored_run_predicts_the_mean_of_a_logarithmic_target(tmp_path):
     predicted = anabranch.Predictor.load(out).predict(frame)
     assert np.array_equal(predicted, trained.predict(frame))
     assert predicted.sum() / frame["y"].sum() == pytest.approx(1, abs=0.15)
-    assert json.loads((out / "data.json").read_text())["format"] == 12
+    assert json.loads((out / "data.json").read_text())["format"] == 13
 
 
 def test_categories_of_a_large_table_stay_codes_and_give_the_same_batches(tmp_path, monkeypatch):
@@ -184,7 +184,8 @@ def test_random_test_rows_of_a_table_with_times_get_a_notice(tmp_path):
     frame = pd.DataFrame({"when": pd.date_range("2024-01-01", periods=200, freq="h"), "x": rng.normal(size=200)})
     frame["y"] = rng.normal(size=200).cumsum()
     path = tmp_path / "series.csv"
-    assert "their 'when' lies between those of the training rows" in load(frame, path)[1]
+    assert "their 'when' lies between those of the training rows" in load(frame.sample(frac=1, random_state=0), path)[1]
+    assert "lies between" not in load(frame, path)[1]
     frame[160:].to_csv(tmp_path / "latest.csv", index=False)
-    assert "too good" not in load(frame[:160], path, test=str(tmp_path / "latest.csv"))[1]
-    assert "too good" not in load(frame.drop(columns="when"), path)[1]
+    assert "lies between" not in load(frame[159::-1], path, test=str(tmp_path / "latest.csv"))[1]
+    assert "lies between" not in load(frame.drop(columns="when"), path)[1]

@@ -127,7 +127,7 @@ def test_data_json_restores_the_preprocessing_exactly():
     dataset = load(houses(), log_target="yes")
     text = make_record(dataset).as_json()
     restored = DataRecord.from_json(text)
-    assert (json.loads(text)["format"], restored.as_json()) == (12, text)
+    assert (json.loads(text)["format"], restored.as_json()) == (13, text)
     assert restored.preparation.table == dataset.preparation.table
     labels = dataset.test.labels
     assert torch.equal(
