@@ -14,6 +14,7 @@ from anabranch.data.config import DataConfig, Holdout
 from anabranch.data.dataset import Dataset, check_split
 from anabranch.data.examples import Examples, IdType, join_features
 from anabranch.data.holdout.columns import SideColumn
+from anabranch.data.holdout.copies import find_learned
 from anabranch.data.holdout.plan import HoldoutPlan
 from anabranch.data.holdout.ranking import Candidates, Ranking
 from anabranch.data.holdout.reading import read_features
@@ -23,6 +24,7 @@ from anabranch.data.holdout.splitter import (
     draw_order,
     draw_sample,
     is_positional,
+    leave_out_copies,
     select_examples,
 )
 from anabranch.data.labels import check_classes, check_plausible_classes, describe_classes, integer_class_names
@@ -37,10 +39,11 @@ from anabranch.data.tables.columns import encoded_width, is_typed
 from anabranch.data.tables.encoding import CategoryNames, Encoding, code_examples, encode_examples
 from anabranch.data.tables.schema import TableSchema
 from anabranch.data.targets import LogScaling, estimate_errors, fit_target_scaling
-from anabranch.data.tensors import ImageShape
+from anabranch.data.tensors import Array, ImageShape
 from anabranch.errors import DataError, UsageError, flag, spell_options, unknown_name
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice, skip_repeated_notices
+from anabranch.utils.status import logger
 
 _MAX_DENSE_VALUES = 1 << 24  # A table with more inputs in all rows together keeps its categories as codes.
 _MIN_CHECKED_ROWS, _CLEAR_GAIN = 50, 0.8
@@ -402,6 +405,18 @@ def _summarize(division: DataSplits, held_out: Examples, scaling: Scaling) -> st
         counts += f", {len(division.unlabeled):,} unlabeled"
     count = "no" if NO_TEST_SET in division.notes and division.validation is None else f"{len(held_out):,}"
     return f"{counts} and {count} {held_out_name} examples, {contents}; {targets}"
+
+
+def without_learned(parts: RawSplits, learned: Array) -> RawSplits:
+    """Return `parts` without the `learned` examples in its test set, or among all examples if it has none."""
+    test = parts.test or parts.train
+    if (features := read_features(test, parts.categories or {})) is None:
+        return parts
+    is_copy = find_learned(features, learned)
+    if is_copy.all():
+        logger.info(f"All {len(test):,} examples are copies of training examples. New data will score worse.")
+    test = leave_out_copies(test, is_copy)
+    return replace(parts, test=test) if parts.test else replace(parts, train=test)
 
 
 def split_and_encode(name: str, parts: RawSplits, config: DataConfig, known: Preparation | None = None) -> DataSplits:

@@ -56,10 +56,11 @@ def number_examples(hashes: Array, labels: Array) -> Array:
     return mix(pairs ^ mix(occurrences))
 
 
-def find_common_rows(features: Features, numbers: Array, asked: Array | None = None) -> Array:
+def find_common_rows(features: Features, numbers: Array, asked: Array | None = None, population: int = 0) -> Array:
     """Return a mask of the rows whose values are so common that other rows equal them by chance.
 
     Only repeated rows are examined, or else those in the mask `asked`. `numbers` come from `number_examples`.
+    `population` is the number of rows that they might equal, if those are other ones.
     """
     _, first, inverse, counts = np.unique(features.hashes, return_index=True, return_inverse=True, return_counts=True)
     patterns = np.flatnonzero(counts > 1) if asked is None else np.unique(inverse[asked])
@@ -70,13 +71,20 @@ def find_common_rows(features: Features, numbers: Array, asked: Array | None = N
         size = min(len(numbers), max(_MIN_SAMPLE, min(_MAX_SAMPLE, _BLOCK_VALUES // features.width)))
         sample = np.sort(np.argpartition(numbers, size - 1)[:size])
         sampled_copies = np.bincount(inverse[sample], minlength=len(counts))[patterns]
-        is_common[patterns] = _are_likely(features, sample, first[patterns], sampled_copies)
+        is_common[patterns] = _are_likely(features, sample, first[patterns], sampled_copies, population or len(numbers))
     return np.asarray(is_common[inverse])
 
 
-def _are_likely(features: Features, sample: Array, rows: Array, sampled_copies: Array) -> Array:
+def find_learned(features: Features, learned: Array) -> Array:
+    """Return a mask of the rows that are copies of the examples with the hashes `learned`."""
+    is_equal = np.isin(features.hashes, learned)
+    numbers = number_examples(features.hashes, np.zeros_like(features.hashes))
+    return np.asarray(is_equal & ~find_common_rows(features, numbers, is_equal, len(learned)))
+
+
+def _are_likely(features: Features, sample: Array, rows: Array, sampled_copies: Array, population: int) -> Array:
     """Return whether each of the `rows` would occur again if the columns were independent, and as in the `sample`."""
-    threshold = np.log(_EXPECTED_TWINS / len(features.hashes))
+    threshold = np.log(_EXPECTED_TWINS / population)
     offsets = np.arange(features.width, dtype=np.int64) << 32
     cells, counts = np.unique(to_words(features.read(sample)) + offsets, return_counts=True)
     largest_counts = np.maximum.reduceat(counts, np.searchsorted(cells, offsets))

@@ -71,6 +71,8 @@ class HoldoutPlan:
             "time": f"the latest rows by '{self.column}'",
             "hash": "examples chosen by a hash of their features, so that copies stay together",
         }
+        if self.rule in ("content", "stratified"):
+            return f"The {name} set is that of the stored run."
         if self.rule not in chosen:
             return f"The {name} set has random examples."
         return f"The {name} set has {chosen[self.rule]}. For random ones, use {flag('holdout', 'random')}."

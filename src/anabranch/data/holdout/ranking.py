@@ -77,8 +77,10 @@ class Candidates:
         hashes = self.features.hashes
         if self.labels is None:
             return number_examples(hashes, np.zeros_like(hashes))
-        labels = hash_names(self.class_names)[self.labels] if self.class_names else hash_rows(self.labels)
-        return number_examples(hashes, labels)
+        if self.class_names:
+            return number_examples(hashes, hash_names(self.class_names)[self.labels])
+        blocks = split_into_blocks(np.arange(len(hashes)), max(1, self.labels[0].size))  # A target may be a picture.
+        return number_examples(hashes, np.concatenate([hash_rows(self.labels[rows]) for rows in blocks]))
 
     @cached_property
     def identities(self) -> Array:
@@ -130,7 +132,7 @@ def _find_group_column(candidates: Candidates, excluded: Collection[str]) -> str
     sample, columns = distinct[:_MAX_ROWS], list(range(min(len(candidates.titles), _MAX_COLUMNS)))
     values = dict(zip(titles, candidates.read_features(sample, columns).T, strict=False)) if columns else {}
     values |= {column.title: column.values[sample] for column in side_columns}
-    y = labels[sample].reshape(len(sample), -1)[:, 0].astype(np.float64)
+    y = labels.reshape(len(labels), -1)[sample, 0].astype(np.float64)
     for title, column in values.items():
         if title not in excluded and identifies_groups(column, y, is_regression=not candidates.class_names):
             return title

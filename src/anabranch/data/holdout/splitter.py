@@ -8,7 +8,7 @@ from torch import Tensor
 
 from anabranch.data.examples import Examples
 from anabranch.data.holdout.choice import choose_held_out
-from anabranch.data.holdout.copies import Features, find_common_rows
+from anabranch.data.holdout.copies import Features, find_common_rows, find_learned
 from anabranch.data.holdout.plan import Cut, HoldoutPlan
 from anabranch.data.holdout.ranking import Candidates, Ranking, choose_rule, rank_examples
 from anabranch.data.lazy.lazy_dataset import LazyExamples
@@ -107,20 +107,16 @@ class Splitter:
         is_common = find_common_rows(candidates.features, candidates.numbers, np.isin(hashes, features.hashes))
         learned = np.array(cut.skipped if cut and not cut.fraction else (), np.int64)
         if self.plan.learned is not None:
-            learned = np.union1d(learned, np.setdiff1d(np.intersect1d(features.hashes, self.plan.learned), hashes))
+            learned = np.union1d(
+                learned, np.setdiff1d(features.hashes[find_learned(features, self.plan.learned)], hashes)
+            )
         self.plan = replace(self.plan, test=Cut(0.0, skipped=tuple(learned.tolist())))
         is_copy = np.isin(features.hashes, np.concatenate([hashes[~is_common], learned]))
         if is_copy.all():
             return test, [
                 f"All {len(test):,} test examples are copies of training examples. New data will score worse."
             ]
-        if is_copy.any():
-            notice(
-                f"{is_copy.sum():,} of the {len(test):,} test examples are copies of training examples, and are left "
-                f"out of the score. To keep them, use {flag('holdout', 'random')}."
-            )
-            test = select_examples(_with_origin(test), torch.from_numpy(np.flatnonzero(~is_copy)))
-        return test, []
+        return leave_out_copies(test, is_copy, f" To keep them, use {flag('holdout', 'random')}."), []
 
     def _keep(self, rows: Array) -> None:
         self.train = select_examples(self.train, torch.from_numpy(rows))
@@ -150,6 +146,17 @@ class Splitter:
             f"No {name} set can be held out, because all examples are copies of each other or in one group. Add "
             f"others, or use {flag('holdout', 'random')}."
         )
+
+
+def leave_out_copies(test: Examples, is_copy: Array, advice: str = "") -> Examples:
+    """Return `test` without the copies of training examples in the mask `is_copy`, unless none would remain."""
+    if is_copy.all() or not is_copy.any():
+        return test
+    notice(
+        f"{is_copy.sum():,} of the {len(test):,} test examples are copies of training examples, and are left out of "
+        f"the score.{advice}"
+    )
+    return select_examples(_with_origin(test), torch.from_numpy(np.flatnonzero(~is_copy)))
 
 
 def is_positional(plan: HoldoutPlan) -> bool:

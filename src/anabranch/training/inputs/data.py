@@ -26,6 +26,7 @@ from anabranch.data import (
 from anabranch.data.division import FindIds
 from anabranch.data.holdout.plan import HoldoutPlan
 from anabranch.data.lazy.lazy_dataset import LazyExamples
+from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag, unknown_name
 from anabranch.migrations.data import find_stored_holdout
 from anabranch.migrations.first_release import match_first_scaling
@@ -70,8 +71,8 @@ def read_source_plan(config: Config) -> HoldoutPlan | None:
     source, stored = folder.read_config(), record.preparation
     rule = find_stored_holdout(source.data.holdout, source.data.reader, stored)
     plan = (stored and stored.holdout) or HoldoutPlan(rule, source.training.seed)
-    with suppress(OSError, ValueError, EOFError):
-        return replace(plan, learned=np.load(folder.learned))
+    if (learned := read_learned(folder)) is not None:
+        return replace(plan, learned=learned)
     if source.data.data.startswith(PYTHON_OBJECT_PREFIX) or source.model.description.is_language_model:
         return plan
     with suppress(UsageError, DataError), hiding_notices():  # That run has no hashes, but its data may still exist.
@@ -157,6 +158,14 @@ def check_same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory |
             f"{_describe(dataset)} on rank {comm.rank} differs from the one on rank 0 ({difference}). Give all "
             "ranks the same data, or call anabranch.fit with partitioned=True to train on one partition per rank."
         )
+
+
+def read_learned(folder: RunDirectory) -> Array | None:
+    """Return the hashes of the examples that the run in `folder` has learned, or None if it has none."""
+    try:
+        return np.asarray(np.load(folder.learned), np.int64)
+    except (OSError, ValueError, EOFError):
+        return None
 
 
 def _write_learned(dataset: Dataset, folder: RunDirectory) -> None:
