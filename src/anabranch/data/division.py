@@ -535,7 +535,7 @@ def _find_candidates(parts: RawSplits) -> Candidates | None:
     return Candidates(
         features,
         None if train.labels is None else train.labels.numpy(),
-        parts.class_names if parts.classes else (),
+        parts.classes > 0,
         titles,
         [index for index, column in enumerate(columns) if column.type == "date"],
         parts.side_columns,

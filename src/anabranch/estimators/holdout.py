@@ -13,7 +13,6 @@ from anabranch.data.holdout.copies import Features
 from anabranch.data.holdout.hashing import hash_rows
 from anabranch.data.holdout.plan import HoldoutPlan
 from anabranch.data.holdout.ranking import Candidates, choose_rule, rank_examples
-from anabranch.data.labels import integer_class_names
 from anabranch.data.tensors import batch_to_device
 from anabranch.errors import UsageError
 from anabranch.estimators.inputs import CHUNK, LabeledRows, Matrix
@@ -39,9 +38,8 @@ def split_validation_indices(x: Matrix, labels: Tensor, fraction: float, seed: i
         features = Features(hash_rows(x), x.shape[1], lambda rows: x[rows].toarray())
     else:
         features = Features.scan(examples, x[0].size, lambda rows: x[rows].reshape(len(rows), -1))
-    class_names = integer_class_names(0, int(labels.max()) + 1) if labels.dim() == 1 else ()
     titles = [f"column {index + 1}" for index in range(features.width)] if x.ndim == 2 and not issparse(x) else []
-    candidates = Candidates(features, labels.numpy(), class_names, titles)
+    candidates = Candidates(features, labels.numpy(), labels.dim() == 1, titles)
     ranking = rank_examples(candidates, choose_rule(candidates, HoldoutPlan("auto", seed)))
     mask = choose_held_out(ranking, count, fraction)[0]
     return np.flatnonzero(~mask), np.flatnonzero(mask)

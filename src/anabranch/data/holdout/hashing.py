@@ -20,14 +20,9 @@ def mix(values: Array) -> Array:
     return np.asarray((x ^ x >> np.uint64(31)) >> np.uint64(1)).view(np.int64)
 
 
-def hash_names(names: Sequence[str]) -> Array:
-    """Return a number for each category or class. Unlike its index, it does not depend on the other names."""
-    return np.array([zlib.crc32(ascii(name).encode()) for name in names], np.int64)
-
-
 def hash_categories(names: Sequence[str]) -> Array:
-    """Return `hash_names` as floats, with NaN for the missing category, as for a missing number."""
-    return np.where([name == "" for name in names], np.nan, hash_names(names))
+    """Return a number for each category that does not depend on the others. A missing one is NaN, like a number."""
+    return np.array([zlib.crc32(ascii(name).encode()) if name else np.nan for name in names], np.float64)
 
 
 def to_words(values: Array) -> Array:

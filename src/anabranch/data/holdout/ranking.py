@@ -8,7 +8,7 @@ import numpy as np
 
 from anabranch.data.holdout.columns import SideColumn, find_id_names, has_repeated_ids, identifies_groups, is_in_order
 from anabranch.data.holdout.copies import Features, find_common_rows, number_examples, split_into_blocks
-from anabranch.data.holdout.hashing import hash_names, hash_rows, mix
+from anabranch.data.holdout.hashing import hash_rows, mix
 from anabranch.data.holdout.plan import LAST_KEY, HoldoutPlan
 from anabranch.data.tensors import Array
 
@@ -58,7 +58,7 @@ class Candidates:
     Attributes:
         features: Their unscaled features.
         labels: Class indices [n], targets [n, ...] or None.
-        class_names: Names of the classes. Empty if the labels are targets.
+        has_classes: Whether the labels are classes.
         titles: Names of the features, if any of them may name groups. Empty for pictures.
         dates: Indices of the features that are dates.
         side_columns: Columns of their table that are no features.
@@ -66,7 +66,7 @@ class Candidates:
 
     features: Features
     labels: Array | None = None
-    class_names: Sequence[str] = ()
+    has_classes: bool = False
     titles: Sequence[str] = ()
     dates: Collection[int] = ()
     side_columns: Sequence[SideColumn] = ()
@@ -77,8 +77,8 @@ class Candidates:
         hashes = self.features.hashes
         if self.labels is None:
             return number_examples(hashes, np.zeros_like(hashes))
-        if self.class_names:
-            return number_examples(hashes, hash_names(self.class_names)[self.labels])
+        if self.has_classes:
+            return number_examples(hashes, self.labels.astype(np.int64))
         blocks = split_into_blocks(np.arange(len(hashes)), max(1, self.labels[0].size))  # A target may be a picture.
         return number_examples(hashes, np.concatenate([hash_rows(self.labels[rows]) for rows in blocks]))
 
@@ -134,7 +134,7 @@ def _find_group_column(candidates: Candidates, excluded: Collection[str]) -> str
     values |= {column.title: column.values[sample] for column in side_columns}
     y = labels.reshape(len(labels), -1)[sample, 0].astype(np.float64)
     for title, column in values.items():
-        if title not in excluded and identifies_groups(column, y, is_regression=not candidates.class_names):
+        if title not in excluded and identifies_groups(column, y, is_regression=not candidates.has_classes):
             return title
     return ""
 
@@ -151,7 +151,7 @@ def rank_examples(candidates: Candidates, plan: HoldoutPlan) -> Ranking:
     classes = np.zeros(len(keys), np.int64)
     if plan.rule == "time":
         keys = _rank_by_time(candidates.read_column(plan.column), identities)
-    elif candidates.class_names and candidates.labels is not None:
+    elif candidates.has_classes and candidates.labels is not None:
         order = np.argsort(numbers)  # Examples that stay together count for the class of one of them.
         _, first, inverse = np.unique(keys[order], return_index=True, return_inverse=True)
         classes[order] = candidates.labels[order[first]][inverse]
