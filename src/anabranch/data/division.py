@@ -175,9 +175,10 @@ def assemble(
 
     `parts` holds the raw training and test examples.
     """
-    division = _split_parts(name, parts, config, is_partition=pool is not None)
+    checked = _check_examples(name, parts, config)
     if config.classes is None and not (config.regression or config.declared_classes):
-        check_plausible_classes(division.classes, len(parts.train) + len(parts.test or ()), division.classes - 1, name)
+        check_plausible_classes(checked.classes, len(parts.train) + len(parts.test or ()), checked.classes - 1, name)
+    division = _hold_out(_set_unlabeled_aside(checked, config), config, is_partition=pool is not None)
     if config.shared:
         if pool and not config.shared.is_shared:
             division = pool(division, "none")[0]
@@ -425,7 +426,7 @@ def split_and_encode(name: str, parts: RawSplits, config: DataConfig, known: Pre
     The encoding and the scaling of regression targets come from `known`, the preprocessing of a trained model, if it is
     given. Otherwise they are fitted to the training examples.
     """
-    division = _split_parts(name, parts, config)
+    division = _hold_out(_set_unlabeled_aside(_check_examples(name, parts, config), config), config)
     if known is None:
         if _is_typed_table(parts) and (config.categorical or parts.categories is not None):
             return _encode_typed(division, parts, replace(config, dtype=torch.float64), "none")
@@ -437,8 +438,8 @@ def split_and_encode(name: str, parts: RawSplits, config: DataConfig, known: Pre
     return division
 
 
-def _split_parts(name: str, parts: RawSplits, config: DataConfig, *, is_partition: bool = False) -> DataSplits:
-    """Check the raw examples, and split them into training, test and validation sets."""
+def _check_examples(name: str, parts: RawSplits, config: DataConfig) -> RawSplits:
+    """Check the raw examples, and return them with their name and their classes."""
     if config.log_target == "yes" and not parts.is_regression:
         raise UsageError(
             f"{flag('log_target', 'yes')} needs regression targets, but {name} is not loaded for a regression. Remove "
@@ -450,8 +451,7 @@ def _split_parts(name: str, parts: RawSplits, config: DataConfig, *, is_partitio
         parts = replace(parts, class_names=config.declared_classes)
     classes = _count_classes(parts, config.classes, name)
     _check_parts(parts, classes, name)
-    parts = replace(parts, name=name, classes=classes, class_names=parts.class_names or integer_class_names(0, classes))
-    return _hold_out(_set_unlabeled_aside(parts, config), config, is_partition=is_partition)
+    return replace(parts, name=name, classes=classes, class_names=parts.class_names or integer_class_names(0, classes))
 
 
 def _set_unlabeled_aside(parts: RawSplits, config: DataConfig) -> RawSplits:
@@ -469,7 +469,7 @@ def _set_unlabeled_aside(parts: RawSplits, config: DataConfig) -> RawSplits:
     )
 
 
-def _hold_out(parts: RawSplits, config: DataConfig, *, is_partition: bool) -> DataSplits:
+def _hold_out(parts: RawSplits, config: DataConfig, *, is_partition: bool = False) -> DataSplits:
     """Return `parts` with a test set and any validation set, and with the plan that has chosen them."""
     plan, test, notes, lines = _choose_plan(parts, config, is_partition=is_partition), parts.test, parts.notes, []
     is_used = test is not None or config.test_fraction is not None or config.validation_fraction
