@@ -343,7 +343,7 @@ def test_reported_test_loss_does_not_depend_on_example_order() -> None:
     module = nn.Linear(4, 2)
     for rows in (np.arange(4001), order):
         reported = anabranch.fit(
-            module, (x[:50], 0 * y[:50]), test=(x[rows], y[rows]), loss=weighted, **OPTIONS
+            module, (x[:50], 0 * y[:50]), test=(x[rows], y[rows]), loss=weighted, holdout="random", **OPTIONS
         ).test_loss
         with torch.no_grad():
             assert reported == pytest.approx(float(weighted(module(torch.tensor(x)), torch.tensor(y))), rel=1e-5)
@@ -360,7 +360,7 @@ def test_non_finite_test_loss_is_reported_without_losing_the_trained_model(
     loss = {"loss": nn.CrossEntropyLoss()} if custom_loss else {}
     options: dict[str, Any] = OPTIONS | {"progress": True, "out": tmp_path / "run"} | loss
     torch.manual_seed(0)
-    fitted = anabranch.fit(nn.Linear(4, 2), (x, y), test=(extreme, y), **options)
+    fitted = anabranch.fit(nn.Linear(4, 2), (x, y), test=(extreme, y), holdout="random", **options)
     assert fitted.losses[-1] < fitted.losses[0]
     assert fitted.test_error is not None
     assert fitted.test_loss is None or not np.isfinite(fitted.test_loss)

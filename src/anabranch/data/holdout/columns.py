@@ -1,6 +1,5 @@
 """Recognition of the columns that tie rows together: one that names groups, such as patients, or one of dates."""
 
-from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -25,15 +24,6 @@ class SideColumn(NamedTuple):
     title: str
     values: Array
     is_date: bool
-
-
-def find_id_names(titles: Sequence[str]) -> list[bool]:
-    """Return whether each of the column `titles` is usual for IDs."""
-    if all(title.startswith("column ") for title in titles):
-        return [False] * len(titles)
-    from anabranch.data.tables.roles import has_id_name  # imports pandas
-
-    return [has_id_name(title) for title in titles]
 
 
 def has_repeated_ids(values: Array) -> bool:

@@ -6,7 +6,7 @@ from functools import cached_property
 
 import numpy as np
 
-from anabranch.data.holdout.columns import SideColumn, find_id_names, has_repeated_ids, identifies_groups, is_in_order
+from anabranch.data.holdout.columns import SideColumn, has_repeated_ids, identifies_groups, is_in_order
 from anabranch.data.holdout.copies import Features, find_common_rows, number_examples, split_into_blocks
 from anabranch.data.holdout.hashing import hash_rows, mix
 from anabranch.data.holdout.plan import LAST_KEY, HoldoutPlan
@@ -126,7 +126,7 @@ def _find_group_column(candidates: Candidates, excluded: Collection[str]) -> str
         return ""
     order = np.argsort(candidates.numbers)
     distinct = order[np.sort(np.unique(candidates.identities[order], return_index=True)[1])]
-    for title, has_id_name in zip(titles, find_id_names(titles), strict=True):
+    for title, has_id_name in zip(titles, _find_id_names(titles), strict=True):
         if has_id_name and title not in excluded and has_repeated_ids(candidates.read_column(title)[distinct]):
             return title
     sample, columns = distinct[:_MAX_ROWS], list(range(min(len(candidates.titles), _MAX_COLUMNS)))
@@ -137,6 +137,15 @@ def _find_group_column(candidates: Candidates, excluded: Collection[str]) -> str
         if title not in excluded and identifies_groups(column, y, is_regression=not candidates.has_classes):
             return title
     return ""
+
+
+def _find_id_names(titles: Sequence[str]) -> list[bool]:
+    """Return whether each of the column `titles` is usual for IDs."""
+    if all(title.startswith("column ") for title in titles):
+        return [False] * len(titles)
+    from anabranch.data.tables.roles import has_id_name  # imports pandas
+
+    return [has_id_name(title) for title in titles]
 
 
 def rank_examples(candidates: Candidates, plan: HoldoutPlan) -> Ranking:
