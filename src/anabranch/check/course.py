@@ -30,7 +30,7 @@ from anabranch.hosted.check_report import TOO_FEW_STEPS, CheckedJob, CheckReport
 from anabranch.hosted.fingerprint import Fingerprint, measure_change
 from anabranch.hosted.measurements import Measurements
 from anabranch.hosted.site import HostedSite, process
-from anabranch.models.batch_statistics import count_least_examples, describe_small_batch
+from anabranch.models.batch_statistics import count_statistics_examples, describe_small_batch
 from anabranch.objectives.comparison import Comparison, GradientSampler
 from anabranch.sites import REGULAR, Arrival, SiteProcesses, divide_batch, plan_division
 from anabranch.strategies.runtime.batch_share import BatchShare
@@ -243,7 +243,7 @@ class Course:
     def _follow_batch_norm(self) -> None:
         """Divide the batches only as a job would for batch norm, or end the check if it could not."""
         share = self._share
-        least = count_least_examples(keeps_result=self.job.keeps_result)
+        least = count_statistics_examples(keeps_result=self.job.keeps_result)
         share.require_examples(min(least, self.job.microbatch))
         if share.batch < 2 * share.least:
             end_check(CheckReport("unchecked", refusal=describe_small_batch(share.batch, least, describe_unsplit())))

@@ -43,7 +43,7 @@ from anabranch.feed.source import ExampleSource
 from anabranch.feed.weighing import Count, PartWeights
 from anabranch.hosted.site import HostedSite
 from anabranch.job.elastic_group import ElasticGroup
-from anabranch.models.batch_statistics import count_least_examples, describe_small_batch, may_use_batch_statistics
+from anabranch.models.batch_statistics import count_statistics_examples, describe_small_batch, may_use_batch_statistics
 from anabranch.optim.scaling import adopt_scalings
 from anabranch.sites import NO_ITEMS, SiteProcesses, describe_gain, make_definition_error
 from anabranch.strategies.runtime.batch_share import BatchShare
@@ -350,14 +350,14 @@ class SplitFeed(Feed):
         """Return the `Recipe.least` that this site would give a job with that `proposal`."""
         if not (self._sites and self._has_batch_statistics):
             return 1
-        least = count_least_examples(keeps_result=self._keeps_result)
+        least = count_statistics_examples(keeps_result=self._keeps_result)
         return math.ceil(min(least, proposal.microbatch) / proposal.group)
 
     def _check_least(self, recipe: Recipe, microbatch: int) -> None:
         """Refuse a `recipe` whose parts would be too small for batch norm, here with that `microbatch` or anywhere."""
         least = recipe.least * recipe.group
         if recipe.least > 1 and self.share.batch < 2 * self.share.least:
-            needed = count_least_examples(keeps_result=self._keeps_result)
+            needed = count_statistics_examples(keeps_result=self._keeps_result)
             raise UsageError(describe_small_batch(recipe.batch, needed, describe_unsplit()))
         if recipe.least > _PAIR and microbatch < least:  # A stored job may have a least of two.
             raise UsageError(

@@ -21,7 +21,7 @@ def may_use_batch_statistics(module: nn.Module) -> bool:
     return uses_batch_statistics(module) if module.training else any(map(is_batch_norm, module.modules()))
 
 
-def count_least_examples(*, keeps_result: bool) -> int:
+def count_statistics_examples(*, keeps_result: bool) -> int:
     """Return the fewest examples in a part of such a batch. Only a job that names no close strategy `keeps_result`."""
     return _LEAST_EXAMPLES if keeps_result else _LEAST_FOR_CLOSE_RESULT
 

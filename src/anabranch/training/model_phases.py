@@ -56,8 +56,8 @@ from anabranch.training.inputs.data_servers import (
 from anabranch.training.inputs.own_rows import OwnRows
 from anabranch.training.inputs.placed import place_on_device
 from anabranch.training.inspection.label_counting import share_label_counter
-from anabranch.training.joining.splitting import ADDING, describe_splitting, divide_for_batch_norm
 from anabranch.training.inspection.part_comparison import count_least_examples
+from anabranch.training.joining.splitting import ADDING, describe_splitting, divide_for_batch_norm
 from anabranch.training.journal import RunJournal
 from anabranch.training.length import warn_about_length
 from anabranch.training.module_probe import ModuleProbe

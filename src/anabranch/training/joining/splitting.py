@@ -4,7 +4,7 @@ from collections.abc import Collection
 from typing import Any
 
 from anabranch.errors import UsageError, flag
-from anabranch.models.batch_statistics import count_least_examples, describe_small_batch
+from anabranch.models.batch_statistics import count_statistics_examples, describe_small_batch
 from anabranch.sites import KEEPS_EXACT, ORDER_SITE, SPLIT_BATCHES, JobDefinition
 from anabranch.strategies.registry.declaration import AUTO, OF_LOCAL_STEPS
 from anabranch.strategies.runtime.batch_share import BatchShare
@@ -30,7 +30,7 @@ def divide_for_batch_norm(share: BatchShare, microbatch: int, *, keeps_result: b
 
     If the batch has only one such part, a site that `begins_job` raises a `UsageError`. In a stored job, others wait.
     """
-    least = count_least_examples(keeps_result=keeps_result)
+    least = count_statistics_examples(keeps_result=keeps_result)
     share.require_examples(max(share.least, min(least, microbatch)))
     if begins_job and share.batch < 2 * share.least:
         raise UsageError(describe_small_batch(share.batch, least, f"turn off {flag('split_batches')}"))
