@@ -239,7 +239,7 @@ def test_sum_over_the_sites_counts_each_example_once(step, train_sites, monkeypa
             return replica.sum(total)
 
     monkeypatch.setitem(globals(), "train", train)
-    assert train_sites() == [sum(range(40))] * 2
+    torch.testing.assert_close(train_sites(), [torch.tensor(sum(range(40)))] * 2)
 
 
 @pytest.mark.parametrize(("options", "least"), [({}, 16), (LOCAL, 8)])

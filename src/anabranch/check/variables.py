@@ -1,10 +1,10 @@
 """The numbers that a user's running loop holds in its variables, and in their attributes, items and tensors."""
 
+import inspect
 import linecache
 import math
 import sys
 import sysconfig
-import traceback
 from collections import OrderedDict
 from collections.abc import Callable, MutableMapping
 from contextlib import suppress
@@ -59,10 +59,10 @@ def find_variables() -> dict[str, Variable]:
 
 def quote_calling_line() -> str:
     """Return the place and the text of the innermost line that has led to this call, preferably in no library."""
-    frames = [each for each in traceback.extract_stack() if not each.filename.startswith(_PACKAGE)]
+    frames = [each for each in inspect.stack(0) if not each.filename.startswith(_PACKAGE)]
     libraries = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib"))
-    frame = next((each for each in reversed(frames) if not each.filename.startswith(libraries)), frames[-1])
-    numbers = range(frame.lineno or 0, (frame.end_lineno or 0) + 1)
+    frame = next((each for each in frames if not each.filename.startswith(libraries)), frames[0])
+    numbers = range(frame.lineno, ((frame.positions and frame.positions.end_lineno) or frame.lineno) + 1)
     text = shorten(" ".join(linecache.getline(frame.filename, x) for x in numbers), _MAX_QUOTED, placeholder=" ...")
     return f"line {frame.lineno} of {Path(frame.filename).name}, `{text}`,"
 

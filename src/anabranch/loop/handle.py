@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import cached_property
+from numbers import Integral
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 from weakref import WeakSet
 
@@ -357,17 +358,23 @@ class Spread:
                 return self._progress.workers.average_inside(number, weight)[0]
             return self._progress.workers.compute_mean(self.steps, number, weight)
 
-    def sum(self, value: float | Tensor) -> float:
+    def sum[Number: (int, float, Tensor)](self, value: Number) -> Number:
         """Return the sum of `value` over all processes, which call this method at the same step and get one result.
 
         With `split_batches`, it completes a sum over the last pass of the prepared loader, such as that of its correct
         answers. A site counts only as far as its batches did. One that has failed is left out.
+
+        Args:
+            value: One number. The result has its type, so the code after this call stays as it is.
         """
         self._check_connected("sum")
         number = self._progress.feed.scale_sum(_to_number("value", value, "sum"))
         with self._guard(is_whole=True):
             is_behind = bool(self._elastic_group and self._progress.passes.is_behind)
-            return self._progress.workers.compute_sum(None if is_behind else self.steps, number)
+            total = self._progress.workers.compute_sum(None if is_behind else self.steps, number)
+        if isinstance(value, Tensor):
+            return torch.full_like(value, total if value.is_floating_point() else round(total))
+        return round(total) if isinstance(value, Integral) else total  # type: ignore[return-value]
 
     def _check_connected(self, method: str) -> None:
         if self._finished:
