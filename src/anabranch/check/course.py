@@ -402,12 +402,6 @@ class Course:
         if self._processes.rank == 0 and self.has_verdict:
             self._make_report().write(self._hosted)
 
-    def note_missing_file(self) -> None:
-        """Note that the program has tried to save before any verdict, and may now fail for lack of that file."""
-        if self._processes.rank == 0 and not self.has_verdict:
-            cause = "The program has saved its model before a batch had been compared, and a check writes no such file."
-            replace(self._make_report(), cause=cause, remedy="Check it with longer epochs.").write(self._hosted)
-
     def note_pause(self, doing: str) -> None:
         """Note that the loop is `doing` something in which it may end or fail, whatever its part of a batch is."""
         self.keep_report()

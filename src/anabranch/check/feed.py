@@ -23,7 +23,7 @@ from anabranch.check.buffers import sample_state
 from anabranch.check.course import Course, end_for_counted_batches
 from anabranch.check.findings import explain_loop, explain_microbatches, explain_trainer
 from anabranch.check.noise import NoiseAligner
-from anabranch.check.patches import replace_saving, stop_schedulers, watch_losses, without_dropout
+from anabranch.check.patches import stop_schedulers, watch_losses, watch_saving, without_dropout
 from anabranch.check.requests import Gradient, Outcome, Request, Steps
 from anabranch.check.shift import WeightShift
 from anabranch.check.sketches import describe_data
@@ -139,7 +139,7 @@ class CheckedFeed(SplitFeed):
             self._is_waiting = True
             watch_losses(self._note_loss)
             stop_schedulers()
-            replace_saving(self._skip_saving)
+            watch_saving(self._end_before_saving)
         return loader
 
     def _keeps_order(self, source: ExampleSource, recipe: Recipe) -> bool:  # noqa: ARG002
@@ -157,10 +157,9 @@ class CheckedFeed(SplitFeed):
         super().note_clipping(is_early=is_early, needs_scaler=needs_scaler)
         self._clips_last = self._clips_last is not False and not (is_early or needs_scaler)
 
-    def _skip_saving(self) -> None:
+    def _end_before_saving(self) -> None:
         if self.course.has_verdict and not self.course.comparer.is_trying:
             self.course.end()
-        self.course.note_missing_file()
 
     def end_with_loop(self, error: BaseException | None) -> None:
         """End the check if its loop has ended without an `error`, because the program is about to save its model."""

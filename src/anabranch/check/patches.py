@@ -85,17 +85,17 @@ def watch_losses(on_loss: Callable[[Tensor], None]) -> None:
     torch.autograd.backward = watched
 
 
-def replace_saving(on_save: Callable[[], None]) -> None:
-    """Call `on_save` whenever the program would save tensors in a file, and save none. It could resume from them."""
-    save = torch.save
+def watch_saving(on_save: Callable[[], None]) -> None:
+    """Call `on_save` before the program saves tensors in a file."""
 
-    @wraps(save)
-    def save_in_memory(obj: object, f: Any, *args: Any, **keywords: Any) -> None:
-        if isinstance(f, io.BytesIO):  # Torch pickles each tensor in that way.
-            save(obj, f, *args, **keywords)
-        else:
-            on_save()
+    def wrap(save: Callable[..., Any]) -> Any:
+        @wraps(save)
+        def announce_and_save(*args: Any, **keywords: Any) -> Any:
+            if not isinstance([*args, *keywords.values()][1], io.BytesIO):  # Torch pickles each tensor in that way.
+                on_save()
+            return save(*args, **keywords)
 
-    torch.save = save_in_memory
-    torch.serialization.save = save_in_memory  # Pickle looks for it by this name.
-    safetensors.torch.serialize_file = lambda *_, **__: on_save()  # type: ignore[attr-defined]
+        return announce_and_save
+
+    torch.save = torch.serialization.save = wrap(torch.save)  # Pickle looks for it by its second name.
+    safetensors.torch.serialize_file = wrap(safetensors.torch.serialize_file)  # type: ignore[attr-defined]

@@ -20,7 +20,6 @@ from torch.utils.data import DataLoader
 from anabranch.check.course import end_check
 from anabranch.check.findings import explain_sums
 from anabranch.check.marks import COUNTER, SUM, is_mark, shows_sum
-from anabranch.check.patches import replace_saving
 from anabranch.check.variables import find_variables, quote_calling_line
 from anabranch.feed.split_feed import SplitFeed
 from anabranch.hosted.check_report import CheckReport
@@ -47,7 +46,6 @@ class MarkingFeed(SplitFeed):
             _end()
         super().__init__(None, processes, module, optimizers, declared)
         self._is_between_passes = False
-        replace_saving(lambda: None)
         self._shorten_evaluations()
         for stream in (sys.__stdout__, sys.__stderr__):  # A logger holds these objects.
             vars(stream)["write"] = partial(self._write, stream.write)  # type: ignore[union-attr]
