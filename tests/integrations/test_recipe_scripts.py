@@ -30,7 +30,7 @@ def train(tmp_path, request, capfd):
     """A function that runs a job. It returns the result of each site, that of the plain trainer, and all output."""
     relay = RelayCoordinator(tmp_path)
 
-    def train(recipe, sites):
+    def train(recipe, sites, refused=0):
         sites = dict(zip(("east", "west", "north"), sites, strict=False))
         for name, site in sites.items():
             (tmp_path / f"{name}.token").write_text(relay.invite(name)["token"])
@@ -44,9 +44,10 @@ def train(tmp_path, request, capfd):
             request.addfinalizer(running[-1].terminate if "processes" in site else running[-1].kill)
             with relay.watch() as hub:
                 wait_until(lambda: hub.job.members or running[0].poll())
-        wait_until(lambda: any(x.poll() for x in running) or all(x.poll() == 0 for x in running), 90)
-        assert [x.poll() for x in running] == [0] * len(running)
-        *results, alone = (torch.load(tmp_path / f"{name}.pt") for name in (*sites, "alone"))
+        kept = len(running) - refused
+        wait_until(lambda: any(x.poll() for x in running[:kept]) or None not in [x.poll() for x in running], 90)
+        assert [x.poll() for x in running] == [0] * kept + [1] * refused
+        *results, alone = (torch.load(tmp_path / f"{name}.pt") for name in (*list(sites)[:kept], "alone"))
         output = "".join(capfd.readouterr())
         sys.stderr.write(output)
         return results, alone, " ".join(output.split())
@@ -89,9 +90,13 @@ def test_trainer_that_runs_out_of_memory_lowers_its_microbatch_and_keeps_the_res
     assert "now computes at most 2 examples at once" in output
 
 
-@pytest.mark.parametrize(("sites", "remedy"), [("one batch", "Accumulate at least"), ("small friend", "size of 4")])
-def test_negatives_that_must_be_cut_get_a_notice(sites, remedy, train):
-    *_, output = train("negatives", SITES[sites])
+@pytest.mark.parametrize(
+    ("sites", "refused", "remedy"), [([ONE_BATCH] * 2, 0, "Accumulate at least"), ([FIRST, SMALL], 1, "size of 4")]
+)
+def test_negatives_are_never_cut(sites, refused, remedy, train):
+    results, alone, output = train("negatives", sites, refused)
+    for result in results:
+        assert (result["change"] - alone["change"]).norm() < 1e-6 * alone["change"].norm()
     assert "in-batch negatives" in output
     assert "% from that of its parts" in output
     assert remedy in output
