@@ -149,6 +149,7 @@ STEPS = {
     "mean of means": backward(lambda x, _: x.square().mean(0).mean()),
     "scaled sum": scale_and_unscale,
     "tokens": name_tokens,
+    "masked mean": backward(take_masked_mean),
     "divided gradients": divide_gradients,
     "clipped mean": lambda *args: clip(*args, averages=True),
     "clipping": clip,
@@ -192,7 +193,7 @@ def test_site_whose_graph_shows_nothing_makes_all_count_by_examples(train_sites)
     ("step", "remedy"),
     [
         (add_penalty_apart, "take one backward pass"),
-        (backward(take_masked_mean), "tokens=n"),
+        (backward(lambda x, rows: add_squares(x, rows) / (1 + Y[rows]).sum()), "tokens=n"),
         (backward(lambda x, rows: add_squares(x, rows) / 8), "loss_reduction"),
         (backward(lambda x, rows: add_squares(x, rows) + x.abs().sum()), "loss_reduction"),
         (backward(lambda x, rows: (x.log_softmax(1) * X[rows, :2].softmax(1)).sum()), "loss_reduction"),

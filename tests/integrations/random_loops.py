@@ -43,7 +43,7 @@ ROWS = torch.randn(120, 8, dtype=torch.float64, generator=torch.Generator().manu
 BATCH = 12
 NAMES = ("east", "west", "north")
 EXACT = "allreduce"
-READABLE = {"mean", "idle first loss", "sum of means"}
+READABLE = {"mean", "idle first loss", "sum of means", "masked mean"}
 OPTIMIZERS = {
     "adamw": lambda parameters: torch.optim.AdamW(parameters, 0.01),
     "sgd": lambda parameters: torch.optim.SGD(parameters, 0.05, momentum=0.9),

@@ -63,7 +63,7 @@ class MarkingFeed(SplitFeed):
         def iterate_briefly(loader: DataLoader[Any]) -> Any:
             return islice(iterate(loader), _EVALUATED_BATCHES) if self._is_between_passes else iterate(loader)
 
-        DataLoader.__iter__ = iterate_briefly  # type: ignore[method-assign,assignment]
+        DataLoader.__iter__ = iterate_briefly  # type: ignore[method-assign]
 
     def iter_checked_pass(self, batches: Iterator[Any], length: int) -> Iterator[Any]:  # noqa: ARG002
         self._is_between_passes = False

@@ -7,7 +7,15 @@ leaves a doubt, the reading has a remark for the user. An exact step then does n
 import math
 from typing import NamedTuple
 
-from anabranch.feed.reduction import Kind, Reduction, SumTerms, has_only_means, read_reduction, read_terms
+from anabranch.feed.reduction import (
+    Kind,
+    Reduction,
+    SumTerms,
+    has_only_means,
+    is_masked_mean,
+    read_reduction,
+    read_terms,
+)
 from anabranch.feed.weighing import is_plain_sum
 from anabranch.utils.shares import Parts
 
@@ -97,9 +105,12 @@ class LoopReader:
         if is_plain_sum(shown):
             is_sum, remark = self._classify_sum(read_terms(loss), examples)
             return Reading(shown if is_sum else mean, rule, remark if rule is Parts.UNKNOWN else "", True)
+        is_divided = shown.kind in (Kind.SUM, Kind.TOTAL) and bool(shown.divisors)
+        needs_proof = self.needs_proof and rule is Parts.UNKNOWN
+        if needs_proof and is_divided and is_masked_mean(loss, shown.divisors[-1]):
+            return Reading(shown, Parts.DIVIDED)
         remark = self._inspect_total(shown, examples, rule)
-        if self.needs_proof and rule is Parts.UNKNOWN and not (remark or has_only_means(loss, examples)):
-            is_divided = shown.kind in (Kind.SUM, Kind.TOTAL) and bool(shown.divisors)
+        if needs_proof and not (remark or has_only_means(loss, examples)):
             remark = _DIVIDED if is_divided else describe_doubt("The loop's loss shows no mean", is_sum=False)
         return Reading(mean, rule, remark)
 

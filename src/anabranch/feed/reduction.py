@@ -149,6 +149,27 @@ def read_terms(loss: Any) -> SumTerms:
     return SumTerms(size, divisors, [_read_mean(node) for node in nodes if _name(node) == "Mean"])
 
 
+def is_masked_mean(loss: Any, divisor: float) -> bool:
+    """Return whether a `loss` that divides a sum by `divisor` has masked its terms, of which that is the number.
+
+    Example:
+        >>> mask = torch.tensor([1.0, 0.0, 1.0])
+        >>> total = (torch.ones(3, requires_grad=True).square() * mask).sum()
+        >>> is_masked_mean(total / mask.sum(), 2.0), is_masked_mean(total / 16, 16.0)
+        (True, False)
+    """
+    top = _skip_conversions(loss.grad_fn, loss.output_nr)
+    while _read_number(top) is not None:
+        [top] = _list_inputs(top)
+    summed = _list_inputs(top)[0]
+    mask = _get_constant(summed) if _name(top) == "Sum" and _name(summed) == "Mul" else None
+    if not (isinstance(mask, Tensor) and mask.numel() > 1):
+        return False
+    count = float(mask.sum())
+    repeats = math.prod(get_saved(top, "self_sym_sizes")) / mask.numel()
+    return any(math.isclose(divisor, each, rel_tol=1e-5) for each in (count, count * repeats, count or 1.0))
+
+
 def has_only_means(loss: object, examples: int) -> bool:
     """Return whether `loss` only adds up means over that many `examples`, and penalties on the weights.
 

@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import cached_property
-from numbers import Integral
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 from weakref import WeakSet
 
@@ -374,7 +373,7 @@ class Spread:
             total = self._progress.workers.compute_sum(None if is_behind else self.steps, number)
         if isinstance(value, Tensor):
             return torch.full_like(value, total if value.is_floating_point() else round(total))
-        return round(total) if isinstance(value, Integral) else total  # type: ignore[return-value]
+        return round(total) if isinstance(value, int) else total
 
     def _check_connected(self, method: str) -> None:
         if self._finished:
