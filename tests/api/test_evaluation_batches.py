@@ -40,7 +40,9 @@ def test_evaluation_and_prediction_batches_are_no_larger_than_training_batches(
     module = nn.Linear(4, 2)
     sizes = record_sizes(module)
     options = OPTIONS | more | {"keep": "best", "test_each_epoch": True, "metrics": {"accuracy": accuracy}}
-    trained = anabranch.fit(module, (X[1:], Y[1:]), test=(X, Y), batch_size=batch_size, out=tmp_path, **options)
+    trained = anabranch.fit(
+        module, (X[1:], Y[1:]), test=(X, Y), holdout="random", batch_size=batch_size, out=tmp_path, **options
+    )
     predicted, probabilities = trained.predict(X), trained.predict_proba(X)
     assert max(sizes) == batch_size
     assert predicted.tolist() == probabilities.argmax(1).tolist() == module(X).argmax(1).tolist()

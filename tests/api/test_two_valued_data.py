@@ -43,6 +43,6 @@ def test_two_valued_columns_beside_numbers_get_binary_units_and_are_stored(tmp_p
     fit(write_table(tmp_path, columns), labels="none", out=tmp_path / "run")
     encoding = RunDirectory(tmp_path / "run").read_data_record().preparation.encoding
     assert [column.units[0] for column in encoding] == ["binary", "binary", "binary", "continuous"]
-    assert json.loads((tmp_path / "run/data.json").read_text())["format"] == 12
+    assert json.loads((tmp_path / "run/data.json").read_text())["format"] == 13
     samples = anabranch.Density.load(tmp_path / "run").sample(50, steps=3)
     assert [set(samples[name]) for name in "abc"] == [{-1, 1}, {1, 2}, {0, 1}]

@@ -63,7 +63,7 @@ def test_run_is_evaluated_and_resumed_on_the_same_rows(tmp_path):
     make_table().to_csv(path := tmp_path / "answers.csv", index=False)
     run = tmp_path / "run"
     stopped = fit(str(path), out=run, epochs=2, max_seconds=0)
-    assert json.loads((run / "data.json").read_text())["format"] == 12
+    assert json.loads((run / "data.json").read_text())["format"] == 13
     assert main(["evaluate", str(run), "--json", str(tmp_path / "scores.json")]) == 0
     assert json.loads((tmp_path / "scores.json").read_text())["error"] == pytest.approx(stopped.test_error)
     make_table(seed=1).to_csv(tmp_path / "other.csv", index=False)

@@ -177,6 +177,7 @@ def test_non_terminal_output_is_plain_lines_within_80_columns(tmp_path: Path, ca
         lines[0] + lines[1][1:]
         == "48 training and 12 test examples, 16 features; values 0 to 1, not scaled; 3 classes, labels 0 to 2"
     )
+    assert lines.pop(2) == "The test set is chosen by a hash of the features, so copies stay together."
     assert lines[2] == "2 workers, simulated backend, 1 thread, float32"
     assert lines[3] == "layer 1 (16-8): up to 3 epochs of 3 steps"
     assert re.fullmatch(r"layer 1 \(16-8\): epoch 3/3, reconstruction error [\d.]+, [\d,]+ samples/s, done", lines[4])
@@ -230,7 +231,7 @@ def test_resumed_run_prints_the_epoch_it_continues_from(
     )
     assert main(["train", "--resume", str(tmp_path / "run")]) == 0
     assert (
-        capsys.readouterr().out.splitlines()[3] == "layer 1 (16-8): up to 3 epochs of 6 steps, resuming after epoch 2"
+        capsys.readouterr().out.splitlines()[4] == "layer 1 (16-8): up to 3 epochs of 6 steps, resuming after epoch 2"
     )
 
 

@@ -76,7 +76,7 @@ def test_regression_results_are_consistent_across_cli_python_api_and_onnx_export
     summary = train("price")
     assert capsys.readouterr().out.splitlines()[-1].startswith("test R² 0.9")
     assert run_evaluate()["regression"] == pytest.approx(summary["regression"])
-    assert json.loads(Path("run/data.json").read_text())["format"] == 12
+    assert json.loads(Path("run/data.json").read_text())["format"] == 13
     predictions, scores = run_predict("t.csv").prediction.to_numpy(), run_evaluate("--data", "t.csv")["regression"]
     assert scores["r2"] == pytest.approx(metrics.r2_score(table.price, predictions))
     assert scores["mean_absolute_error"] == pytest.approx(

@@ -137,7 +137,7 @@ def test_named_field_is_used_for_training_test_data_and_evaluate(write, tmp_path
     ]
     assert losses == pytest.approx([expected["test_loss"]] * 3, rel=1e-5)
     stored = [(tmp_path / run / "data.json").read_text() for run in ("json", "plain")]
-    assert [json.loads(text)["format"] for text in stored] == [12, 12]
+    assert [json.loads(text)["format"] for text in stored] == [13, 13]
     assert DataRecord.from_json(stored[0]).as_json() == stored[0].strip()
     with pytest.raises(UsageError, match="names the text field of a JSON file"):
         anabranch.fit(GPT, plain, target="body")

@@ -156,14 +156,6 @@ def test_copies_are_left_out_of_the_users_test_set_unless_none_would_remain():
 
 
 @pytest.mark.slow
-def test_evaluate_leaves_out_what_the_run_has_learned(tmp_path, capsys):
-    table = draw("groups", 0)[0].drop(columns="subject")
-    anabranch.fit("mlp", save(table[:100], tmp_path / "a.csv"), test_fraction=0, out=tmp_path / "a", **QUICK)
-    assert main(["evaluate", str(tmp_path / "a"), "--data", save(table[90:120], tmp_path / "b.csv")]) == 0
-    assert "10 of the 30 test examples are copies" in "".join(capsys.readouterr())
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("has_hashes", [True, False])
 def test_init_from_avoids_what_a_run_with_random_rows_has_learned(has_hashes, tmp_path):
     table, units = draw("copies", 0)

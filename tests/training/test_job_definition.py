@@ -108,7 +108,7 @@ def test_table_gets_the_same_inputs_and_split_with_its_own_published_preparation
     assert torch.equal(first.train.features, second.train.features)
     assert torch.equal(first.train.labels, second.train.labels)
     text = DataRecord(compute_fingerprint(second.train, second.test, 3), second.preparation).as_json()
-    assert json.loads(text)["format"] == 12
+    assert json.loads(text)["format"] == 13
     assert DataRecord.from_json(text).preparation.is_shared
     assert DataRecord.from_json(text).preparation.class_names == ("ash", "elm", "oak")
 

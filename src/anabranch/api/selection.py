@@ -24,7 +24,6 @@ from anabranch.data import DataRecord, DataSplits, Examples, Preparation, Scale,
 from anabranch.data.formats.catalogue import format_suffix
 from anabranch.data.scaling import check_unscaled
 from anabranch.data.tables.encoding import Encoding, is_typed, keep_indicators, without_scaling
-from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.migrations.first_release import was_left_unscaled
 from anabranch.objectives.base import weight_dtype
@@ -99,7 +98,6 @@ def load_other_split(
     scale: Scale | None = None,
     width: int | None = None,
     data_note: DataRecord | None = None,
-    learned: Array | None = None,
 ) -> Selection:
     """Load one split of a dataset other than the run's training data, preprocessed for the run's model.
 
@@ -114,7 +112,6 @@ def load_other_split(
         scale: Scaling method to fit to this data. Default: the scaling of the run's training data.
         width: Number of input features of the model, if known.
         data_note: Dataset fingerprint and preprocessing stored in the run directory.
-        learned: Hashes of the run's training examples, whose copies are not scored.
     """
     if data_note and is_data_missing(config) and (labels, test_fraction, scale) == (None, None, None):
         moved = config.with_options(data=data)
@@ -132,7 +129,6 @@ def load_other_split(
         data,
         seed=config.training.seed,
         holdout=config.data.holdout if test_fraction else "random",
-        learned=None if test_fraction or part == "train" or config.data.holdout != "auto" else learned,
         test_fraction=test_fraction or None,
         header=config.data.header if format_suffix(Path(data)) == format_suffix(Path(config.data.data)) else None,
         names=preparation.class_names if preparation and preparation.class_names else None,

@@ -31,7 +31,6 @@ from anabranch.objectives.evaluation.measures import LayerFit, evaluate_layers
 from anabranch.objectives.evaluation.partition import RUNS, STEPS
 from anabranch.objectives.evaluation.regression import evaluate_regressor
 from anabranch.seeding import generator
-from anabranch.training.inputs.data import read_learned
 from anabranch.training.pretrain import layer_name
 from anabranch.training.report_assets import annotate_mistakes
 from anabranch.training.summary import SCORE_DOUBT
@@ -353,7 +352,6 @@ def _select_examples(options: Arguments, trained: TrainedRun) -> Selection:
             scale=options.scale,
             width=trained.inputs,
             data_note=trained.folder.read_data_record(),
-            learned=read_learned(trained.folder),
         )
     for option, value in (
         ("--test-fraction", options.test_fraction),

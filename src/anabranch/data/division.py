@@ -14,7 +14,6 @@ from anabranch.data.config import DataConfig, Holdout
 from anabranch.data.dataset import Dataset, check_split
 from anabranch.data.examples import Examples, IdType, join_features
 from anabranch.data.holdout.columns import SideColumn
-from anabranch.data.holdout.copies import find_learned
 from anabranch.data.holdout.plan import HoldoutPlan
 from anabranch.data.holdout.ranking import Candidates, Ranking
 from anabranch.data.holdout.reading import read_features
@@ -24,7 +23,6 @@ from anabranch.data.holdout.splitter import (
     draw_order,
     draw_sample,
     is_positional,
-    leave_out_copies,
     select_examples,
 )
 from anabranch.data.labels import check_classes, check_plausible_classes, describe_classes, integer_class_names
@@ -39,13 +37,13 @@ from anabranch.data.tables.columns import encoded_width, is_typed
 from anabranch.data.tables.encoding import CategoryNames, Encoding, code_examples, encode_examples
 from anabranch.data.tables.schema import TableSchema
 from anabranch.data.targets import LogScaling, estimate_errors, fit_target_scaling
-from anabranch.data.tensors import Array, ImageShape
+from anabranch.data.tensors import ImageShape
 from anabranch.errors import DataError, UsageError, flag, spell_options, unknown_name
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice, skip_repeated_notices
-from anabranch.utils.status import logger
 
 _MAX_DENSE_VALUES = 1 << 24  # A table with more inputs in all rows together keeps its categories as codes.
+_MAX_REORDERED_BYTES = 256 << 20
 _MIN_CHECKED_ROWS, _CLEAR_GAIN = 50, 0.8
 
 
@@ -408,18 +406,6 @@ def _summarize(division: DataSplits, held_out: Examples, scaling: Scaling) -> st
     return f"{counts} and {count} {held_out_name} examples, {contents}; {targets}"
 
 
-def without_learned(parts: RawSplits, learned: Array) -> RawSplits:
-    """Return `parts` without the `learned` examples in its test set, or among all examples if it has none."""
-    test = parts.test or parts.train
-    if (features := read_features(test, parts.categories or {})) is None:
-        return parts
-    is_copy = find_learned(features, learned)
-    if is_copy.all():
-        logger.info(f"All {len(test):,} examples are copies of training examples. New data will score worse.")
-    test = leave_out_copies(test, is_copy)
-    return replace(parts, test=test) if parts.test else replace(parts, train=test)
-
-
 def split_and_encode(name: str, parts: RawSplits, config: DataConfig, known: Preparation | None = None) -> DataSplits:
     """Split raw examples into training, test and validation sets, and encode their categorical and missing values.
 
@@ -561,8 +547,9 @@ def _hold_out_test(splitter: Splitter, parts: RawSplits, fraction: float, candid
             f"The test rows are drawn at random, so their '{title}' lies between those of the training rows. If the "
             f"model is to predict later rows, sort the table by '{title}', so that it is tested on the latest ones."
         )
-    # Every copy of the data then has one order. A mapped file keeps its own, so that it is read front to back.
-    return splitter.hold_out("test", fraction, plan.seed, None if train.mapped else np.argsort(candidates.numbers))
+    # Every copy of the data then has one order. A large file keeps its own, so that it is read front to back.
+    is_large = train.mapped and train.features.nbytes > _MAX_REORDERED_BYTES
+    return splitter.hold_out("test", fraction, plan.seed, None if is_large else np.argsort(candidates.numbers))
 
 
 def _check_parts(parts: RawSplits, classes: int, name: str) -> None:

@@ -16,7 +16,7 @@ import torch
 from anabranch.data.adoption import read_like
 from anabranch.data.config import DataConfig, Holdout, LogTarget, Upgrade
 from anabranch.data.dataset import Dataset
-from anabranch.data.division import DataSplits, FindIds, RawSplits, assemble, split_and_encode, without_learned
+from anabranch.data.division import DataSplits, FindIds, RawSplits, assemble, split_and_encode
 from anabranch.data.downloads import load_coursera_digits, mnist_folder
 from anabranch.data.formats.arrays.stored import NO_MEMORY
 from anabranch.data.formats.catalogue import (
@@ -209,13 +209,12 @@ def load_unscaled(
     dtype: torch.dtype = torch.float32,
     holdout: Holdout = "auto",
     upgrade: Upgrade | None = None,
-    learned: Array | None = None,
 ) -> DataSplits:
     """Load and split data like `load`, but leave the features unscaled.
 
     Without a `test_fraction` no test examples are held out. To read data for a trained model, pass its class `names`,
-    the names of its feature `columns` and its `label_column`, and its preprocessing as `known`. Examples with the
-    hashes `learned` are left out of its test data. The other arguments are described in `load`.
+    the names of its feature `columns` and its `label_column`, and its preprocessing as `known`. The other arguments are
+    described in `load`.
 
     Raises:
         UsageError: The name is unknown, the path does not exist, or an option is invalid.
@@ -228,10 +227,7 @@ def load_unscaled(
         schema = replace(config.schema, columns=tuple(columns), label_column=label_column, encoding=encoding)
         config = replace(config, schema=replace(schema, table=known.table if known else None), class_names=names)
     with report_out_of_memory(name_or_path):
-        parts = read(name_or_path, config, test)
-        return split_and_encode(
-            name_or_path, parts if learned is None else without_learned(parts, learned), config, known
-        )
+        return split_and_encode(name_or_path, read(name_or_path, config, test), config, known)
 
 
 def build_config(arguments: Mapping[str, Any]) -> DataConfig:

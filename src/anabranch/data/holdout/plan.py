@@ -69,8 +69,9 @@ class HoldoutPlan:
         chosen = {
             "groups": f"whole groups of '{self.column}', so that no group is also trained on",
             "time": f"the latest rows by '{self.column}'",
-            "hash": "examples chosen by a hash of their features, so that copies stay together",
         }
+        if self.rule == "hash":
+            return f"The {name} set is chosen by a hash of the features, so copies stay together."
         if self.rule in ("content", "stratified"):
             return f"The {name} set is that of the stored run."
         if self.rule not in chosen:

@@ -116,7 +116,13 @@ class Splitter:
             return test, [
                 f"All {len(test):,} test examples are copies of training examples. New data will score worse."
             ]
-        return leave_out_copies(test, is_copy, f" To keep them, use {flag('holdout', 'random')}."), []
+        if is_copy.any():
+            notice(
+                f"{is_copy.sum():,} of the {len(test):,} test examples are copies of training examples, and are left "
+                f"out of the score. To keep them, use {flag('holdout', 'random')}."
+            )
+            test = select_examples(_with_origin(test), torch.from_numpy(np.flatnonzero(~is_copy)))
+        return test, []
 
     def _keep(self, rows: Array) -> None:
         self.train = select_examples(self.train, torch.from_numpy(rows))
@@ -146,17 +152,6 @@ class Splitter:
             f"No {name} set can be held out, because all examples are copies of each other or in one group. Add "
             f"others, or use {flag('holdout', 'random')}."
         )
-
-
-def leave_out_copies(test: Examples, is_copy: Array, advice: str = "") -> Examples:
-    """Return `test` without the copies of training examples in the mask `is_copy`, unless none would remain."""
-    if is_copy.all() or not is_copy.any():
-        return test
-    notice(
-        f"{is_copy.sum():,} of the {len(test):,} test examples are copies of training examples, and are left out of "
-        f"the score.{advice}"
-    )
-    return select_examples(_with_origin(test), torch.from_numpy(np.flatnonzero(~is_copy)))
 
 
 def is_positional(plan: HoldoutPlan) -> bool:

@@ -71,7 +71,7 @@ def read_source_plan(config: Config) -> HoldoutPlan | None:
     source, stored = folder.read_config(), record.preparation
     rule = find_stored_holdout(source.data.holdout, source.data.reader, stored)
     plan = (stored and stored.holdout) or HoldoutPlan(rule, source.training.seed)
-    if (learned := read_learned(folder)) is not None:
+    if (learned := _read_learned(folder)) is not None:
         return replace(plan, learned=learned)
     if source.data.data.startswith(PYTHON_OBJECT_PREFIX) or source.model.description.is_language_model:
         return plan
@@ -160,7 +160,7 @@ def check_same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory |
         )
 
 
-def read_learned(folder: RunDirectory) -> Array | None:
+def _read_learned(folder: RunDirectory) -> Array | None:
     """Return the hashes of the examples that the run in `folder` has learned, or None if it has none."""
     try:
         return np.asarray(np.load(folder.learned), np.int64)
