@@ -53,7 +53,7 @@ def _work_in_tmp_path(tmp_path, monkeypatch):
 
 @pytest.fixture(scope="module")
 def density():
-    return fit().density
+    return fit(holdout="content").density  # The limits below were set for the rows that this rule leaves.
 
 
 @pytest.mark.slow

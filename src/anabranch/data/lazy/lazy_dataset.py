@@ -262,8 +262,9 @@ def scan_items(items: ItemSource) -> tuple[LazyArray, Array | None]:
 
 
 def join_inputs(batch: Sample) -> Array:
-    """Return all inputs of each example of `batch` as one flat row."""
-    return np.concatenate([x.reshape(len(x), -1) for x in batch.inputs], axis=1)
+    """Return all inputs of each example of `batch` as one flat row, with the keyword inputs sorted by name."""
+    inputs = *batch.args, *(batch.kwargs[name] for name in sorted(batch.kwargs))
+    return np.concatenate([x.reshape(len(x), -1) for x in inputs], axis=1)
 
 
 def make_placeholder(source: Source, sample: Sample, dtype: Any) -> LazyArray:
