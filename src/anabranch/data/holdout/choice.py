@@ -67,7 +67,7 @@ def _find_cut(ranking: Ranking, count: int, fraction: float) -> Cut:
             taken -= 1
         limits[index] = keys[units[taken - 1]] if taken else -1
         # The next class makes up for the rounding to whole units, but not for a lack of examples.
-        owed = min(wanted - (ends[taken - 1] if taken else 0), sizes[units].max() // 2)
+        owed = int(min(wanted - (ends[taken - 1] if taken else 0), sizes[units].max() // 2))
     if (limits < 0).all() and is_unseen.any() and len(keys) > 1:
         unit = np.flatnonzero(is_unseen)[0 if ranking.is_by_time else sizes[is_unseen].argmin()]
         limits[classes[unit]], is_eligible = keys[unit], np.arange(len(keys)) == unit
