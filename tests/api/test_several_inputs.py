@@ -152,7 +152,13 @@ def test_multi_input_module_trains_with_a_custom_loss_and_in_a_custom_loop(tmp_p
         (TwoInputs(), ((A, B[:9]), Y), {}, DataError, "training data differ in length, from 9 to 120 rows"),
         (TwoInputs(), ({"a": A, "c": B}, Y), {}, UsageError, r"called on the inputs a \[2, 4\], c \[2, 2, 3\]"),
         (TwoInputs(), ({}, Y), {}, DataError, "no model input in the training data"),
-        (TwoInputs(), ((A, B * torch.nan), Y), {}, DataError, "Row 0 of the data contains nan"),
+        (
+            TwoInputs(),
+            ((A, B.index_fill(0, torch.tensor(0), torch.nan)), Y),
+            {},
+            DataError,
+            "Row 0 of the data contains nan",
+        ),
     ],
 )
 def test_invalid_multi_input_data_or_options_raise_a_descriptive_error(

@@ -468,7 +468,9 @@ def _hold_out(parts: RawSplits, config: DataConfig, *, is_partition: bool = Fals
         test = _hold_out_test(splitter, parts, config.test_fraction, candidates)
         lines = [splitter.plan.describe("test")]
         if config.source and plan.learned is None:
-            lines.append(f"What the run of {flag('init_from')} has learned is unknown, so only the same data avoid it.")
+            lines.append(
+                "What the earlier run has learned is unknown. With other data, this set may include some of it."
+            )
     elif test is not None and candidates and not (is_positional(plan) or is_partition):
         test, lines = splitter.remove_copies(test, read_features(test, parts.categories or {}), candidates)
     splitter.subsample(config.subsample, config.seed)

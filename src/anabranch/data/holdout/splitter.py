@@ -145,7 +145,7 @@ class Splitter:
     def _explain_empty_set(self, name: str, ranking: Ranking) -> UsageError:
         if ranking.is_learned.any():
             return UsageError(
-                f"The run of {flag('init_from')} has learned all of these examples or their groups, so none can be "
+                "The earlier run has learned all of these examples or their groups, so none can be "
                 f"tested on. Pass new ones as {flag('test_data')}, or use {flag('test_fraction', 0)}."
             )
         return UsageError(
