@@ -186,4 +186,4 @@ def test_run_with_random_rows_resumes_on_a_dataset_that_is_now_split_otherwise(k
     old = replace(old, preparation=replace(old.preparation, holdout=None))
     first = anabranch.fit("mlp", old, holdout="random", epochs=1, **options)
     second = anabranch.fit("mlp", from_torch(torch.utils.data.TensorDataset(x, y)), epochs=2, resume=True, **options)
-    assert second.summary["tasks"][0]["steps"] == 2 * first.summary["tasks"][0]["steps"]
+    assert [each.summary["tasks"][0]["epochs"] for each in (first, second)] == [1, 2]
