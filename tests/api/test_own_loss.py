@@ -21,7 +21,8 @@ from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.outputs import LOSSES
 from anabranch.utils.notices import Notice
 
-OPTIONS = {"epochs": 2, "batch_size": 4, "learning_rate": 0.1, "progress": False}
+# Texts and collated items are held out at random, so the arrays that they are compared with must be too.
+OPTIONS = {"epochs": 2, "batch_size": 4, "learning_rate": 0.1, "holdout": "random", "progress": False}
 Output = namedtuple("Output", "loss logits")
 IDS = torch.randint(1, 20, (24, 6), generator=torch.Generator().manual_seed(0))
 CLASSES = (IDS[:, 0] > 9).long()
