@@ -184,6 +184,8 @@ def test_modules_and_optimizers():
     norm, other = nn.BatchNorm1d(2), nn.Module()
     assert (torch_compat.is_batch_norm(norm), torch_compat.is_batch_norm(nn.InstanceNorm1d(2))) == (True, False)
     assert torch_compat.is_batch_or_instance_norm(nn.InstanceNorm1d(2))
+    for clip in (nn.utils.clip_grad_norm_, nn.utils.clip_grad_value_):
+        assert torch_compat.get_body_cell(clip).cell_contents is clip.__wrapped__
     assert list(torch_compat.get_child_table(nn.Sequential(norm, norm))) == ["0", "1"]
     torch_compat.share_buffers(other, norm)
     torch_compat.share_children_and_parameters(other, norm)

@@ -108,7 +108,7 @@ def test_stored_run_is_evaluated_and_predicts_with_its_own_probabilities(tmp_pat
     assert losses[1] == pytest.approx(losses[0], rel=1e-4)
     tables = [np.loadtxt(f"{name}.csv", delimiter=",", skiprows=1, usecols=2) for name in ("plain", "soft")]
     np.testing.assert_allclose(*tables, atol=1e-3)
-    rows = np.full((1, 64), 8)
+    rows = np.eye(8).reshape(1, 64) * 16
     np.testing.assert_allclose(
         *(anabranch.Predictor.load(name).predict_proba(rows) for name in ("plain", "soft")), 1e-3
     )

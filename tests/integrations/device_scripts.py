@@ -32,7 +32,7 @@ def run_loop(model):
     optimizer = torch.optim.AdamW(model.to(DEVICE).parameters(), 0.02)
     average = torch.optim.swa_utils.AveragedModel(model)
     with anabranch.spread(model, optimizer, STRATEGY, steps=24, out=NAME, averages=[average], **SITE) as replica:
-        for batch in replica.batches(torch.utils.data.DataLoader(ROWS, 16)):
+        for batch in replica.batches(torch.utils.data.DataLoader(ROWS, 32)):
             optimizer.zero_grad()
             model(**{key: x.to(DEVICE) for key, x in batch.items()})["loss"].backward()
             optimizer.step()

@@ -299,7 +299,6 @@ class SplitFeed(Feed):
         proposal = proposal._replace(checksum=flags + own_checksum)
         self._gpus = own.gpus if own else 1
         recipe = self._agree(proposal, stored or own, is_stored=stored is not None)
-        self._check_least(recipe, source.microbatch)
         self.measured.adopt(is_resumed=is_resumed)
         adopt_scalings(self._optimizers, self.measured.known.optimizers)
         if has_own_loop:
@@ -487,6 +486,7 @@ class SplitFeed(Feed):
         self.share.batch = recipe.batch // recipe.group
         self.share.unit = recipe.microbatch if has_microbatches and recipe.group == 1 else 1
         self.share.require_examples(recipe.least)
+        self._check_least(recipe, proposal.microbatch)
         if self._sites:
             self._sites.divide_again()
         else:

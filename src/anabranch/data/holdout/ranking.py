@@ -14,6 +14,7 @@ from anabranch.data.tensors import Array
 
 _MAX_COLUMNS, _MAX_ROWS = 200, 20_000  # that are examined for groups
 _TICKS_PER_SECOND = 1000
+_MAX_CLASSES = 100_000  # A cut has an entry for each class, also for one without examples.
 
 
 @dataclass(frozen=True, eq=False)
@@ -160,7 +161,7 @@ def rank_examples(candidates: Candidates, plan: HoldoutPlan) -> Ranking:
     classes = np.zeros(len(keys), np.int64)
     if plan.rule == "time":
         keys = _rank_by_time(candidates.read_column(plan.column), identities)
-    elif candidates.has_classes and candidates.labels is not None:
+    elif candidates.has_classes and candidates.labels is not None and candidates.labels.max() < _MAX_CLASSES:
         order = np.argsort(numbers)  # Examples that stay together count for the class of one of them.
         _, first, inverse = np.unique(keys[order], return_index=True, return_inverse=True)
         classes[order] = candidates.labels[order[first]][inverse]
