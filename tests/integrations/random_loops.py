@@ -238,7 +238,10 @@ def check_alike(scripts):
 def check_seed(seed, folder):
     # Any wait that only its limit ends would take longer than the job may.
     with mock.patch.dict(os.environ, ANABRANCH_JOIN_SECONDS=str(scale_timeout(200))):
-        check_alike(run_job(draw_loop(seed), folder))
+        loop = draw_loop(seed)
+        is_doubtful = loop.splits and (loop.loss not in READABLE or loop.loss == "masked mean")
+        declared = {"loss_reduction": "mean"} if is_doubtful else {}  # The job would otherwise be refused.
+        check_alike(run_job(loop, folder, **dict.fromkeys(NAMES, declared)))
 
 
 def check_loss(seed, folder, *, is_checked):
