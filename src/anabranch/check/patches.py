@@ -97,5 +97,6 @@ def watch_saving(on_save: Callable[[], None]) -> None:
 
         return announce_and_save
 
-    torch.save = torch.serialization.save = wrap(torch.save)  # Pickle looks for it by its second name.
+    torch.save = wrap(torch.save)
+    torch.serialization.save = torch.save  # Pickle looks for it by this name.
     safetensors.torch.serialize_file = wrap(safetensors.torch.serialize_file)  # type: ignore[attr-defined]

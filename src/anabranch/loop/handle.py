@@ -373,7 +373,9 @@ class Spread:
             total = self._progress.workers.compute_sum(None if is_behind else self.steps, number)
         if isinstance(value, Tensor):
             return torch.full_like(value, total if value.is_floating_point() else round(total))
-        return round(total) if isinstance(value, int) else total
+        if isinstance(value, int):
+            return round(total)
+        return total
 
     def _check_connected(self, method: str) -> None:
         if self._finished:
