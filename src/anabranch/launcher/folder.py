@@ -18,8 +18,9 @@
 import hashlib
 import json
 import re
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from functools import lru_cache
 from itertools import count
@@ -45,6 +46,8 @@ ROOT = Path(STATE_FOLDER)
 FETCHED = "fetched"
 """The name of the file in a site's folder that lists what it has fetched."""
 
+_QUEUE = "queue.lock"
+_QUEUE_SECONDS = 30.0
 _RUN = "out"
 _PRIVATE_FOLDER = 0o700
 _PRIVATE_FILE = 0o600
@@ -194,7 +197,10 @@ class SiteFolder:
 
     def is_running(self) -> bool:
         """Return whether a launcher runs the site."""
-        return _is_held(self.path / "lock")
+        if not (self.path / "lock").exists():
+            return False
+        with self.locked_briefly() as is_free:
+            return not is_free
 
     def read_run(self) -> SiteRun | None:
         """Return what another site has last run, unless its job has finished."""
@@ -268,13 +274,21 @@ class SiteFolder:
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Create the folder, and keep other launchers out of it."""
-        with locking(self.path / "lock") as is_locked:
+        with ExitStack() as undo:
+            with _queueing(self.path / _QUEUE):
+                is_locked = undo.enter_context(locking(self.path / "lock"))
             if not is_locked:
                 raise UsageError(
                     "This site is already running in this folder. Stop it first. Each site needs a token of its "
                     "own, which `anabranch invite NAME` prints at the host."
                 )
             yield
+
+    @contextmanager
+    def locked_briefly(self) -> Iterator[bool]:
+        """Yield whether no launcher runs the site. One that starts meanwhile waits, and is not refused."""
+        with _queueing(self.path / _QUEUE), locking(self.path / "lock") as is_locked:
+            yield is_locked
 
 
 @dataclass(frozen=True)
@@ -388,6 +402,18 @@ def locking(path: Path) -> Iterator[bool]:
     path.touch()
     with try_lock(path, shared=False) as is_locked:
         yield is_locked is not False
+
+
+@contextmanager
+def _queueing(path: Path) -> Iterator[None]:
+    """Wait for the lock at `path`, which is held only for moments, unless its process has been suspended."""
+    deadline = time.monotonic() + _QUEUE_SECONDS
+    while True:
+        with locking(path) as is_locked:
+            if is_locked or time.monotonic() > deadline:
+                yield
+                return
+        time.sleep(0.01)
 
 
 def _is_held(path: Path) -> bool:
