@@ -81,6 +81,19 @@ def train_transformers(name):
     return trainer.model, [state.global_step, state.best_global_step, state.best_metric]
 
 
+class ScheduleFree(torch.optim.SGD):
+    """An optimizer that shifts the weights for an evaluation."""
+
+    def train(self, shift=0.0):
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                parameter.data += shift - group.get("shift", 0.0)
+            group["shift"] = shift
+
+    def eval(self):
+        self.train(0.125)
+
+
 def train_lightning(name):
     import lightning
     from huggingface_hub import create_repo, upload_file
@@ -101,8 +114,15 @@ def train_lightning(name):
         def validation_step(self, batch):
             self.log("val_loss", self.net(**batch)["loss"], batch_size=8)
 
+        def on_validation_start(self):
+            getattr(self.optimizers(), "eval", int)()
+
+        def on_train_batch_start(self, *_):
+            getattr(self.optimizers(), "train", int)()
+
         def configure_optimizers(self):
-            return torch.optim.SGD(self.parameters(), lr=0.03, momentum=0.1)
+            kind = ScheduleFree if "SCHEDULE_FREE" in os.environ else torch.optim.SGD
+            return kind(self.parameters(), lr=0.03, momentum=0.1)
 
     class Tracker(loggers.Logger):
         name = version = "tracker"

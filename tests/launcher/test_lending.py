@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from launched import HERE, PYTHON, UNCHECKED, make_starter
-from site_threads import wait_until
+from site_threads import RelayCoordinator, wait_until
 
 pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform == "win32", reason="uses signals")]
 
@@ -144,6 +144,64 @@ def test_friend_who_arrives_in_the_second_training_gets_the_result_of_the_first(
     assert_lone_results(alone, host, friend)
     assert not (friend.folder / "step-1").exists()
     assert "note:" not in friend.output
+
+
+@pytest.mark.full_only
+@pytest.mark.parametrize("kind", TRAINERS)
+def test_host_that_is_away_until_the_end_gets_the_result_without_training(kind, start, tmp_path):
+    command = (*SCRIPT, kind, "1")
+    (tmp_path / "slow").unlink()
+    (tmp_path / "fail").write_text("2")
+    alone = start(program=command, place="alone")
+    first = start("host", *UNCHECKED, "--start-sites", "2", "--", *command)
+    start("join", first.read_token(), "--", *command, place="friend").finish()
+    assert "takes that result" in first.finish(1)
+    assert_lone_results(alone, start("host", "--", *command))
+    assert not (first.folder / "step-3").exists()
+
+
+@pytest.mark.full_only
+def test_only_the_host_validates_with_a_schedule_free_optimizer(start):
+    command = (*SCRIPT, "lightning", "1")
+    environment = {"SCHEDULE_FREE": "1"}
+    alone = start(program=command, place="alone", environment=environment)
+    host = start("host", *UNCHECKED, "--start-sites", "2", "--", *command, environment=environment)
+    friend = start("join", host.read_token(), "--", *command, place="friend", environment=environment)
+    assert_lone_results(alone, host, friend)
+    assert read_result(friend)["evaluated"] == 0
+
+
+@pytest.mark.full_only
+def test_coordinator_elsewhere_gives_a_late_friend_the_first_training(start, request, tmp_path):
+    relay = RelayCoordinator(tmp_path)
+    request.addfinalizer(relay.stop)
+    for name in ("east", "west"):
+        (tmp_path / name).write_text(relay.keys.invite(name).with_address(relay.address).reveal())
+    command = (*SCRIPT, "loop", "2")
+    (tmp_path / "slow").unlink()
+    (tmp_path / "hold-host").write_text("41")
+    alone = start(program=command, place="alone")
+    host = start("host", "--no-check", "--token-file", "../east", "--", *command)
+    await_file(host, "step-41")
+    friend = start("join", "../west", "--", *command, place="friend")
+    friend.await_text("takes its result")
+    (tmp_path / "hold-host").rename(tmp_path / "slow")
+    assert_lone_results(alone, host, friend)
+
+
+@pytest.mark.full_only
+def test_friend_who_arrives_in_the_second_run_of_train_gets_the_first(start):
+    train = "anabranch train --model mlp:64-16-10 --epochs 2"
+    command = ("sh", "-ec", f"{train} --out one; touch between; {train} --init-from one --out two --start-sites 2")
+    host = start("host", *UNCHECKED, "--", *command)
+    await_file(host, "between")
+    friend = start("join", host.read_token(), "--", *command, place="friend")
+    assert "takes its result" in friend.finish()
+    host.finish()
+    for name in ("one", "two"):
+        assert len({(run.folder / name / "model.safetensors").read_bytes() for run in (host, friend)}) == 1
+    assert str(host.folder) not in (friend.folder / "one/config.toml").read_text()
+    start("evaluate", "one", place="friend").finish()
 
 
 @pytest.mark.parametrize(("kind", "checkpoint"), [("transformers", "checkpoint-12"), ("lightning", "last.ckpt")])

@@ -13,6 +13,7 @@ from anabranch.cli.site_arguments import list_hosted_arguments, prepare_check
 from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.errors import UsageError
 from anabranch.experiments.output import write_html_report
+from anabranch.hosted.finals import find_final, share_earlier_finals
 from anabranch.hosted.site import HostedSite, note_checkpoint, process
 from anabranch.migrations.options import upgrade_script
 from anabranch.simulation.auto_split import is_auto_parallel, make_planned_arguments, resolve_auto_for_training
@@ -21,6 +22,7 @@ from anabranch.strategies.registry.catalogue import find
 from anabranch.training.backup import choose_run_path, locate_backups, restoring_run
 from anabranch.training.config.arguments import TrainArguments, as_config, list_named_options, parse
 from anabranch.training.device import uses_cuda
+from anabranch.training.hosted_result import take_result, write_result
 from anabranch.training.launch import (
     check_restarts,
     find_run_to_resume,
@@ -35,6 +37,8 @@ from anabranch.training.run_directory import RunDirectory, split_run_step
 from anabranch.training.summary import format_main_result, format_summary_lines
 from anabranch.training.world import resolve_backend
 from anabranch.utils.launch_info import (
+    count_mpi_ranks,
+    count_torchrun_ranks,
     get_launcher_rank,
     is_checked,
     is_hosted,
@@ -43,7 +47,7 @@ from anabranch.utils.launch_info import (
 )
 from anabranch.utils.notices import notice
 from anabranch.utils.output import stamping_logs
-from anabranch.utils.status import logger
+from anabranch.utils.status import announce, logger
 from anabranch.utils.watchdog import running_watchdog
 
 SURVIVING_RESTARTS = 3  # For failures that --survive cannot handle: during startup, or with an unsupported MPI.
@@ -61,18 +65,40 @@ def main(arguments: Sequence[str]) -> int:
         process.open_sites += 1
         return _train(*prepare_check(HostedSite.read(), arguments, options))
     if is_hosted():
-        arguments = [*arguments, *list_hosted_arguments(HostedSite.read(), arguments, options)]
-        options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
-        process.open_site()
+        return _train_hosted(HostedSite.read(), arguments, options)
+    return _restore_and_train(arguments, options)
+
+
+def _train_hosted(hosted: HostedSite, arguments: Sequence[str], typed: TrainArguments) -> int:
+    """Train as the `hosted` site, or take the result if the job has finished this training."""
+    arguments = [*arguments, *list_hosted_arguments(hosted, arguments, typed)]
+    options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
+    process.open_site()
+    folder = RunDirectory(Path(options.run.out or "") if options.resume is None else split_run_step(options.resume)[0])
+    share_earlier_finals(hosted)
+    # A rank that starts late would take this training for the next.
+    may_skip = not (hosted.is_first or count_mpi_ranks() or count_torchrun_ranks())
+    if may_skip and (final := find_final(hosted)):
+        if options.resume is None and not (options.overwrite or options.auto_resume):
+            folder.check_free(can_overwrite=True)
+        take_result(final, folder)
+        note_checkpoint(folder.path)
+        hosted.leave_receipt("skipped")
+        announce(f"The job has finished training {process.job_number}, so this site takes its result.")
+    elif code := _restore_and_train(arguments, options):
+        return code
+    elif hosted.is_first and not hosted.salt and get_launcher_rank() == 0:  # The run's files describe its data.
+        write_result(hosted, folder, as_config(typed))
+    hosted.withdraw_receipt("unfinished")
+    process.end_training()
+    return 0
+
+
+def _restore_and_train(arguments: Sequence[str], options: TrainArguments) -> int:
     if options.run.backup is None:
-        code = _train(arguments, options)
-    else:
-        with _restoring(arguments, options) as completed:
-            code = _train(completed, parse(completed, "anabranch train", DESCRIPTION, TrainArguments))
-    if is_hosted() and not code:
-        HostedSite.read().withdraw_receipt("unfinished")
-        process.end_training()
-    return code
+        return _train(arguments, options)
+    with _restoring(arguments, options) as completed:
+        return _train(completed, parse(completed, "anabranch train", DESCRIPTION, TrainArguments))
 
 
 def _train(arguments: Sequence[str], options: TrainArguments) -> int:

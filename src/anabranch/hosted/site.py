@@ -74,7 +74,7 @@ class HostedSite:
         run_name: The name of the run directory of `anabranch train`, unless it has --out.
         is_first: Whether the site defines the job. Any other waits for that, and adopts its strategy.
         publishes: Whether it may upload to a hub and report to trackers.
-        has_host: Whether it has joined the coordinator of `anabranch host`, which has that one's results.
+        has_host: Whether its coordinator is that of `anabranch host`, which has the host's results.
         strategy: The launcher's --strategy.
         split_batches: Whether the first site's job divides its batches.
         start_sites: The number of sites for which the job waits at its start.
@@ -236,8 +236,17 @@ class HostedSite:
         """Return the file for the result of the present training, or of that with `number`."""
         return Path(self.folder, COPIES, f"final-{number or process.job_number}.safetensors")
 
+    def has_last_final(self, *, of_friend: bool = False) -> bool:
+        """Return whether the site has the result of its latest training. One `of_friend` has been reached elsewhere."""
+        latest = max(self._list_saved_notes(), default=0)
+        if not (latest and self.get_final_path(latest).exists()):
+            return False
+        return not (of_friend and self.read_note("ended", latest))
+
     def forget_last_final(self) -> None:
         """Delete the result of the latest training that has begun here, which an edited script may train further."""
+        if self.is_first and self.data != "matched" and self.has_last_final(of_friend=True):
+            return
         latest = max(self._list_saved_notes(), default=0)
         for path in Path(self.folder, COPIES).glob("final-*.safetensors"):
             if int(path.stem.partition("-")[2]) >= latest:
@@ -344,6 +353,7 @@ class _Process:
         own_compress: The codec that it has named, if any.
         on_save: Function that gets what a user's own loop saves in a file, once it has been a site.
         earlier_files: The launcher's `EarlierFiles`, if the script has been resumed.
+        misses_host: Whether the present trainer has ended its training while the host was away.
         can_save: Function that tells whether the site could be saved if its training ended now.
         find_open_step: Function that returns the step that the site should finish after a signal, or None.
         end_check: Function that a check calls last, with the steps of the training. It may refuse the job.
@@ -357,6 +367,7 @@ class _Process:
     own_compress: str = ""
     on_save: Callable[[object], None] | None = None
     earlier_files: Any = None
+    misses_host: bool = False
     can_save: Callable[[], bool] = lambda: True
     find_open_step: Callable[[], int | None] = lambda: None
     end_check: Callable[[int], None] | None = None

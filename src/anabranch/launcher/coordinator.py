@@ -79,13 +79,15 @@ class HostCoordinator:
             local_listener = undo.enter_context(listening_locally(keys.read_fingerprint()))
             self.environment = describe_listener(local_listener)
             self._server = undo.enter_context(
-                closing(RelayServer(listener, keys, self._folder.read_shared, local_listener))
+                closing(RelayServer(listener, keys, self._folder.read_shared, local_listener, self._find_final))
             )
-            self._server.reports.find_final = self._own.describe("").get_final_path
             self._undo.enter_context(undo.pop_all())
         hosts = _list_own_hosts(has_ipv6=":" in host) if ip_address(host).is_unspecified else [host]
         invited = record.address or f"{','.join(map(format_host, hosts))}:{port}"
         return replace(record, listen=f"{format_host(host)}:{port}", invited_address=invited)
+
+    def _find_final(self, _seed: int, number: int) -> Path:
+        return self._own.describe("").get_final_path(number)
 
     def take_over(self, record: JobRecord) -> None:
         """Begin to listen if the earlier `host` has ended."""

@@ -127,8 +127,10 @@ class HostWatch:
     def visit(self) -> None:
         """Call the host once."""
         is_training = bool(self.command and self.command.hosted.has_receipt("unfinished"))
+        # A site restores no training that it has finished.
+        saved = 0 if self.command and self.command.hosted.has_last_final() else self._site.read_saved_step() or 0
         try:
-            answer = asyncio.run(visit_host(self.relay, self._site.read_saved_step() or 0, is_training=is_training))
+            answer = asyncio.run(visit_host(self.relay, saved, is_training=is_training))
         except DialError:  # The site itself reports a coordinator that is away.
             self.is_away = True
             return

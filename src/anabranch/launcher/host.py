@@ -108,7 +108,7 @@ class HostOptions(SiteOptions):
     split_batches: bool | None = None
     """Let the sites divide each batch, so that the same steps end sooner. Otherwise each adds its own. Default: on."""
     check: bool | None = None
-    """First run a new job's command for a few steps, and stop if the result would differ. Default: on."""
+    """First run a new job's command for a few steps, and begin only if they prove the same result. Default: on."""
     resume: bool = False
     """Resume this folder's unfinished job, although its command or files have changed, or its loop has no `out`."""
     job: int | None = plain_option("N")
@@ -351,18 +351,26 @@ class _Host:
             save_token(token, self._folder.get_site().token_file)
             self._save()
         with self._signals.forwarding():
-            if self._coordinator and saved is not None and not self._options.try_sites:
+            needs_others = not (self._options.try_sites or self._has_result)
+            if self._coordinator and saved is not None and needs_others:
                 await_other_sites(self._record, saved, self._coordinator.reports.visits, self._follow_unless_stopped)
             code = 128 + self._signals.received[0] if self._signals.received else self._run_sites()
             lock.close()
             self._serve_others()
-        if self._folder.read().state == "begun":
+        if self._folder.read().state == "begun" and self._has_result:
+            say("The other sites have finished the training. The same command takes that result, and goes on.")
+        elif self._folder.read().state == "begun":
             saved = self._own.read_saved_step()
             start = f" from step {saved:,}" if saved else ""
             remark = " This site has saved nothing, so that needs the state of another." if saved == 0 else ""
             advice = f"The same command{self._resume_flag} resumes it{start}, with the same tokens."
             say(f"The job has not finished here. {advice}{remark}")
         return code
+
+    @property
+    def _has_result(self) -> bool:
+        """Whether a friend has brought the result of the training that this site has left."""
+        return self._own.describe("").has_last_final(of_friend=True)
 
     @property
     def _resume_flag(self) -> str:
@@ -482,6 +490,7 @@ class _Host:
         hosted = site.describe(
             str(self._record.run_name),
             is_first=is_first,
+            has_host=self._coordinator is not None,
             publishes=is_first and options.publish is not False,
             strategy=self._record.strategy if is_first else None,
             split_batches=self._record.split_batches,
@@ -573,16 +582,20 @@ class _Host:
 
     def _note_later_progress(self, status: dict[str, Any]) -> None:
         """Keep the record up to date while only the other sites train, unless another `host` has taken it over."""
-        if self._record.state == "begun" and time.monotonic() - self._written_at > _RECORD_SECONDS:
-            with suppress(UsageError, StorageError), self._folder.get_site().locked():
-                self._record = add_progress(self._folder.read(), status, self._list_saved_steps())
-                self._save()
+        is_due = status["state"] == "finished" and self._record.saved
+        if self._record.state == "begun" and (is_due or time.monotonic() - self._written_at > _RECORD_SECONDS):
+            with suppress(UsageError, StorageError), self._folder.get_site().locked_briefly() as is_free:
+                if is_free:
+                    self._record = add_progress(self._folder.read(), status, self._list_saved_steps())
+                    self._save()
 
-    def _has_uninformed_site(self) -> bool:
-        """Return whether a site still prepares for the job, and has yet to learn that this has finished."""
+    def _has_pending_site(self, status: dict[str, Any]) -> bool:
+        """Return whether a site has yet to learn that the job has finished, or to bring the host its result."""
         reports = self._coordinator.reports if self._coordinator else Reports()
-        late = [x for name, x in reports.visits.copy().items() if not (x.knows_end or name in self._record.sites)]
-        return reports.is_finished and any(time.monotonic() - visit.time < _VISIT_SECONDS for visit in late)
+        visits = {name: x for name, x in reports.visits.copy().items() if time.monotonic() - x.time < _VISIT_SECONDS}
+        if reports.is_finished:
+            return any(not (x.knows_end or name in self._record.sites) for name, x in visits.items())
+        return status["state"] == "finished" and not self._has_result and any(x.is_training for x in visits.values())
 
     def _serve_others(self) -> None:
         """Keep the coordinator until the other sites have finished, or until a signal arrives."""
@@ -604,7 +617,7 @@ class _Host:
                 relayed = (status["relay"]["relayed_bytes"], time.monotonic())
             is_leaving = status["state"] == "finished" and status["relay"]["connections"]
             is_leaving = is_leaving and time.monotonic() - relayed[1] < _LEAVING_SECONDS
-            if not (is_needed or is_leaving or self._has_uninformed_site()):
+            if not (is_needed or is_leaving or self._has_pending_site(status)):
                 return
             if is_needed and not has_announced:
                 has_announced = True

@@ -212,7 +212,7 @@ def _run_site(
     if lacks_seeds and not signals.received:
         say("The job has a seed, which this site has only now learned. The command starts again with that.")
         return _run_site(site, token, options, command, fetched, watch)
-    if is_late and watch and not signals.received:
+    if is_late and not signals.received:
         say("That training has ended before this site could enter it. The command starts again, to join a later one.")
         return _run_site(site, token, options, command, fetched, watch)
     if is_finished:

@@ -22,6 +22,8 @@ _UNSAVED_TIMEOUTS = 3
 def add_progress(record: JobRecord, status: Mapping[str, Any], saved: Mapping[str, int]) -> JobRecord:
     """Return `record` with the job's present `status`, and the steps that some sites have `saved`."""
     record = replace(record, saved={**record.saved, **saved})
+    if status["state"] == "finished":  # No site will return with that state.
+        record = replace(record, saved={})
     if not status["round"]:
         return record
     record = replace(record, state="begun" if record.state == "new" else record.state)

@@ -97,16 +97,15 @@ if TYPE_CHECKING:
     from anabranch.sites.transport.relay.dialer import DialError, fetch_status
     from anabranch.sites.transport.relay.files import (
         FINISHED,
-        FileChanged,
         Reports,
         SharedFiles,
         Visit,
         fetch_files,
-        fetch_final,
         fetch_offer,
         report_mismatch,
         visit_host,
     )
+    from anabranch.sites.transport.relay.finals import fetch_final, send_final
     from anabranch.sites.transport.relay.keys import KeyFolder
     from anabranch.sites.transport.relay.local import describe_listener, listening_locally
     from anabranch.sites.transport.relay.offer import (
@@ -141,6 +140,7 @@ if TYPE_CHECKING:
         strip_invitation,
         using_token,
     )
+    from anabranch.sites.transport.relay.transfer import FileChanged
 
 __all__ = [
     "CLOSING",
@@ -267,6 +267,7 @@ __all__ = [
     "read_token",
     "report_mismatch",
     "resolve_token",
+    "send_final",
     "shorten",
     "strip_invitation",
     "using_token",
@@ -317,9 +318,10 @@ export_lazily(
             "is_variable_name"
         ),
         "sites.transport.relay.files": (
-            "FINISHED FileChanged Reports SharedFiles Visit fetch_files fetch_final fetch_offer report_mismatch "
-            "visit_host"
+            "FINISHED Reports SharedFiles Visit fetch_files fetch_offer report_mismatch visit_host"
         ),
+        "sites.transport.relay.finals": "fetch_final send_final",
+        "sites.transport.relay.transfer": "FileChanged",
         "sites.transport.relay.tokens": "Relay check_no_token find_relay is_relay_address "
         "parse_relay_address using_token check_same_coordinator "
         "Token format_host normalize_relay_address read_token strip_invitation",

@@ -125,6 +125,11 @@ class JobBoard:
         """Note whether this site evaluates for all while it is a member. Otherwise the oldest does."""
         self._client.update_status(is_host=is_host)
 
+    def has_host(self) -> bool:
+        """Return whether this site or another participant has reported itself as the host."""
+        others = (self._client.get_heartbeat(site).status for site in self._job.participants)
+        return any(status.is_host for status in (self._client.status, *others))
+
     def await_evaluation(self, topic: str) -> str:
         """Return the result of `Polling.await_evaluation`."""
         return str(self._ask(partial(self._polling.await_evaluation, topic)))

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from anabranch.feed.pass_state import count_draws, skip_draws
-from anabranch.hosted.site import HostedSite
+from anabranch.hosted.site import HostedSite, process
 from anabranch.integrations.frameworks.course import Best, Course, keep_numbers
 from anabranch.loop.progress import LoopProgress
 from anabranch.sites import has_different_data
@@ -19,10 +19,14 @@ from anabranch.utils.notices import notice
 
 
 class Evaluation(NamedTuple):
-    """The `metrics` of an evaluation, after which a callback `wants_stop` or not."""
+    """The `metrics` of an evaluation, after which a callback `wants_stop` or not.
+
+    `mode` is the last method with which its hooks have switched a schedule-free optimizer, or "".
+    """
 
     metrics: Mapping[str, object]
     wants_stop: bool
+    mode: str = ""
 
 
 class Evaluator[C: Course]:
@@ -62,16 +66,16 @@ class Evaluator[C: Course]:
         text = membership.board.await_evaluation(topic)
         membership.waited = waited  # The evaluation is a part of a step's time at all sites, or it would shift shares.
         if text:
-            course.metrics, wants_stop, patience, draws = json.loads(text)
+            course.metrics, wants_stop, mode, patience, draws = json.loads(text)
             skip_draws(draws)  # The next pass's order may follow from them.
-            follow(Evaluation(dict(course.metrics), wants_stop))
+            follow(Evaluation(dict(course.metrics), wants_stop, mode))
             course.restore_patience(patience)
             return bool(wants_stop)
         earlier = torch.get_rng_state()
         with membership.activity.doing("evaluates"):
-            metrics, wants_stop = evaluate()
+            metrics, wants_stop, mode = evaluate()
         course.metrics = keep_numbers(metrics)
-        result = [course.metrics, wants_stop, course.describe_patience(), count_draws(earlier)]
+        result = [course.metrics, wants_stop, mode, course.describe_patience(), count_draws(earlier)]
         membership.board.post_evaluation(topic, json.dumps(result))
         return wants_stop
 
@@ -84,6 +88,8 @@ class Evaluator[C: Course]:
         """After the last round, give each best model to the sites that have missed its evaluation."""
         if not self._sites:
             return
+        if is_hosted() and self._progress.workers.process == 0:
+            process.misses_host = not self._sites.membership.board.has_host()
         self.follow_job()
         course = self.course
         for number, local_best in enumerate(self._list_best()):

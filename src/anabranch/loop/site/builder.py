@@ -82,8 +82,8 @@ _REMEDIES = {
     "the number of steps": "Pass the same steps at all sites, since a smaller one repeats its data. A loop with "
     "replica.prepare may leave steps out at all sites",
     "the frozen parameter ": "Give all sites the same model. Pass a copy that follows the model in averages=[...]",
-    f"the value of {TRAINING_NUMBER}": "The other sites are in another training. Only a coordinator that "
-    "`anabranch host` runs has the results of earlier ones",
+    f"the value of {TRAINING_NUMBER}": "The other sites are in another training. The coordinator lacks the "
+    "results of the earlier ones, so join again in the next",
     "the value of ": "Give all sites the same values in agree",
     SPLIT_BATCHES: "Pass split_batches=True at all sites, or at none",
     "the optimizer": "Give all sites the same optimizer, since they share its state",

@@ -1,26 +1,16 @@
-"""The result of each training of a hosted command, with which a site skips one that the job has finished.
+"""The result of each training of a hosted command, with which a site skips one that the job has finished."""
 
-Every site keeps those until the job ends. The host's coordinator serves its own to a friend who arrives later.
-"""
-
-import asyncio
-import os
 from collections.abc import Mapping
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from anabranch.errors import CheckpointError, CommunicationError
-from anabranch.hosted.site import HostedSite, process
+from anabranch.errors import CheckpointError
 from anabranch.models import extra_state
-from anabranch.sites import DialError, Relay, fetch_final
-from anabranch.utils.files import make_folder, storage_error
+from anabranch.utils.files import make_folder
 from anabranch.utils.notices import notice
-from anabranch.utils.platforms import delete_file, rename
 from anabranch.utils.tensorfile import read_tensor_file, write_tensors
 
 FORMAT = 1
@@ -67,27 +57,3 @@ class Final(NamedTuple):
             {name.partition("/")[2]: x for name, x in tensors.items() if name.startswith(f"{part}/")} for part in _PARTS
         )
         return cls(header["steps"], header["order"], header["place"], module, course)
-
-
-def find_final(hosted: HostedSite, relay: Relay) -> Path | None:
-    """Return the file with the result of the site's next training, if it has one or the host at `relay` does."""
-    path = hosted.get_final_path()
-    if path.exists() or not hosted.has_host:
-        return path if path.exists() else None
-    partial = Path(hosted.folder, f".{path.name}.{os.getpid()}")  # The site's other processes fetch it too.
-    try:
-        with partial.open("wb") as file, ThreadPoolExecutor(1) as thread:  # The script may have an event loop.
-            is_complete = thread.submit(asyncio.run, fetch_final(relay, process.job_number, file.write)).result()
-        if is_complete:
-            make_folder(path.parent)
-            rename(partial, path)
-    except DialError as error:
-        raise CommunicationError(
-            f"The result of training {process.job_number} has not arrived: {error}. Join again."
-        ) from None
-    except OSError as error:
-        raise storage_error(path, error) from error
-    finally:
-        with suppress(OSError):
-            delete_file(partial)
-    return path if is_complete else None

@@ -11,15 +11,16 @@ from typing import Any, NamedTuple
 from torch import nn
 
 from anabranch.errors import JobFinished, UsageError
+from anabranch.hosted.finals import find_final, find_site_relay, share_earlier_finals
 from anabranch.hosted.site import HostedSite, process
 from anabranch.loop.arguments import TRAINING_NUMBER, Resolved, SiteOptions, StrategyRequest, format_strategy
 from anabranch.loop.handle import Spread, list_abandoned, watch_hosted_loop
 from anabranch.loop.saving.old_outputs import choose_out
 from anabranch.loop.saving.site_copy import SiteCopy
-from anabranch.loop.site.finals import Final, find_final
+from anabranch.loop.site.finals import Final
 from anabranch.loop.site.hosted_training import skip_hosted_training, watch_hosted_training
 from anabranch.loop.wrappers import check_module, find_ddp_group, unwrap_optimizers
-from anabranch.sites import JobDefinition, Lobby, Relay, check_same_coordinator, find_coordinator, find_token_address
+from anabranch.sites import JobDefinition, Lobby, check_same_coordinator
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import AUTO, OF_LOCAL_STEPS
 from anabranch.strategies.registry.parser import parse_strategy
@@ -129,32 +130,27 @@ def _find_launcher_options(hosted: HostedSite, own: SiteOptions, *, may_resume: 
         raise UsageError("The script passes survive=True, which a job of `anabranch host` does not need. Remove it.")
     check_same_coordinator(hosted.token_file, own.store, own.token, own.token_file)
     options = SiteOptions(token_file=hosted.token_file, start_sites=hosted.start_sites)
-    relay = _find_relay(hosted)
+    share_earlier_finals(hosted)
     noted = hosted.read_note("options") if may_resume else None
-    while not (final := find_final(hosted, relay)):
+    while not (final := find_final(hosted)):
         if hosted.is_first:
             strategy = hosted.strategy or (AUTO if hosted.read_consent() == AUTO else None)
             return replace(options, strategy=strategy, split_batches=hosted.split_batches)
         if noted:
             return replace(options, strategy=noted["strategy"], split_batches=noted["split_batches"])
-        definition = _wait_for_job(hosted, relay)
+        definition = _wait_for_job(hosted)
         number = int(definition.settings.get(f"the value of {TRAINING_NUMBER}", 1))
         if number < process.job_number:  # The host repeats the end of an earlier training.
             time.sleep(_ASK_SECONDS)
-        elif number == process.job_number or not find_final(hosted, relay):
+        elif number == process.job_number or not find_final(hosted):
             job = definition.options
             return replace(options, job=job, has_waited=True, split_batches=bool(job.get("split_batches")))
     return replace(options, final=final, split_batches=hosted.split_batches)
 
 
-def _find_relay(hosted: HostedSite) -> Relay:
-    relay = find_coordinator(find_token_address(token_file=hosted.token_file), token_file=hosted.token_file)
-    assert isinstance(relay, Relay)
-    return relay
-
-
-def _wait_for_job(hosted: HostedSite, relay: Any) -> JobDefinition:
+def _wait_for_job(hosted: HostedSite) -> JobDefinition:
     """Return the definition of the site's job, once the first site has made it."""
+    relay = find_site_relay(hosted)
     with closing(Lobby(relay, relay.token.name, may_define=False)) as lobby:
         job = lobby.wait_for_turn()
         seeds = lobby.find_seeds()
@@ -168,7 +164,7 @@ def _wait_for_job(hosted: HostedSite, relay: Any) -> JobDefinition:
 def _note_late_arrival(hosted: HostedSite, *, has_missed_end: bool) -> None:
     """Let the launcher start the command again if its training has ended while the site tried to enter."""
     options = process.launcher_options
-    if not options.final and ((has_missed_end and options.has_waited) or find_final(hosted, _find_relay(hosted))):
+    if not options.final and ((has_missed_end and options.has_waited) or find_final(hosted)):
         hosted.leave_receipt("late")
 
 

@@ -1,9 +1,12 @@
 """The reports to the launcher on each training of its command: its start, its end and its result."""
 
 import atexit
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from anabranch.errors import StorageError
+from anabranch.hosted.finals import share_final
 from anabranch.hosted.interrupts import delay_interrupts
 from anabranch.hosted.site import HostedSite, note_saved, process
 from anabranch.loop.handle import Spread, call_at_end, end_with_result, get_progress
@@ -28,12 +31,17 @@ def watch_hosted_training(replica: Spread) -> None:
     restore_interrupts = delay_interrupts()
 
     def note_end(error: BaseException | None, *, is_connected: bool = True) -> None:
-        if progress.has_ended:
-            hosted.withdraw_receipt("unfinished")
         if progress.has_ended and error is None:
             if is_connected:
+                with suppress(StorageError):
+                    hosted.write_note("ended", True)
                 _save_final(progress, final_path)
+            if process.misses_host:
+                share_final(hosted, process.job_number)
             process.end_training()
+        process.misses_host = False
+        if progress.has_ended:  # Until then, the host's coordinator stays for this site.
+            hosted.withdraw_receipt("unfinished")
 
     def end_job(error: BaseException | None) -> None:
         atexit.unregister(end_without_finish)

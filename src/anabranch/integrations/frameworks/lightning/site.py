@@ -5,7 +5,8 @@ same number of steps at all sites, which keeps their validations, checkpoints an
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from itertools import islice
 from typing import Any
 from warnings import catch_warnings
@@ -290,8 +291,7 @@ class LightningSite:
     def _validate(self, run: Any) -> Any:
         """Call the validation loop's `run`, or take the metrics of the site that validates for all."""
         trainer = self._trainer
-        # Any hook of a validation may switch the weights of such an optimizer, which changes their last bits.
-        self._is_averaged = not self._evaluator.is_for_all or any(map(switches_weights, trainer.optimizers))
+        self._is_averaged = not self._evaluator.is_for_all
         if self._is_late:  # It lacks the other sites, so it neither stops training nor chooses a model.
             self._is_new = False
             self._job.prepare_late_evaluation()
@@ -300,8 +300,9 @@ class LightningSite:
         outputs = list[Any]()
 
         def validate() -> Evaluation:
-            outputs.extend(run())
-            return Evaluation(trainer.callback_metrics, bool(trainer.should_stop))
+            with self._noting_switches() as modes:
+                outputs.extend(run())
+            return Evaluation(trainer.callback_metrics, bool(trainer.should_stop), *modes[-1:])
 
         if self._is_averaged:
             validate()
@@ -310,13 +311,34 @@ class LightningSite:
         self._share_stop()
         return outputs
 
-    def _follow_validation(self, _evaluation: Evaluation) -> None:
+    @contextmanager
+    def _noting_switches(self) -> Iterator[list[str]]:
+        """Yield a list that gets "eval" or "train" whenever a hook switches a schedule-free optimizer."""
+        modes = list[str]()
+
+        @contextmanager
+        def noting(mode: str) -> Iterator[None]:
+            yield
+            modes.append(mode)
+
+        with ExitStack() as undo:  # The module's `optimizers()` are objects of a subclass.
+            for kind in set(map(type, filter(switches_weights, self._trainer.optimizers))):
+                for mode in ("eval", "train"):
+                    self._attachment.wrap(kind, mode, partial(noting, mode), undo)
+            yield modes
+
+    def _follow_validation(self, evaluation: Evaluation) -> None:
         """Save what is due after another site's validation. The other hooks would look for its batches."""
         trainer = self._trainer
+        switched = list(filter(switches_weights, trainer.optimizers)) if evaluation.mode else []
         with compat.in_validation_mode(self._epoch.val_loop):
+            for optimizer in switched:
+                optimizer.eval()
             self._course.show_metrics()
             for callback in trainer.checkpoint_callbacks:
                 callback.on_validation_end(trainer, trainer.lightning_module)
+        for optimizer in switched if evaluation.mode == "train" else ():
+            optimizer.train()
 
     @contextmanager
     def _sharing_metrics(self) -> Iterator[None]:

@@ -26,6 +26,7 @@ CONTROL_PATH = "/v1/control"
 LANE_PATH = "/v1/lane"
 ECHO_PATH = "/v1/echo"
 FILES_PATH = "/v1/files"
+FINALS_PATH = "/v1/finals"
 STATUS_PATH = "/status.json"
 HEALTH_PATH = "/healthz"
 

@@ -10,7 +10,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,6 +20,7 @@ from anabranch.sites.log.job import Job, get_site
 from anabranch.sites.monitoring.monitor import REVOKED, JobMonitor, Status
 from anabranch.sites.transport.relay import messages, pages
 from anabranch.sites.transport.relay.files import Reports, SharedFiles, serve_files
+from anabranch.sites.transport.relay.finals import FindFinal, keeping_finals, serve_finals
 from anabranch.sites.transport.relay.frames import FrameConnection
 from anabranch.sites.transport.relay.hub import Hub, Session
 from anabranch.sites.transport.relay.keys import Invitation, KeyFolder
@@ -84,6 +85,8 @@ class RelayServer:
     It offers its sites whatever `read_shared` returns. No message can change that. It also serves a `local_listener`,
     without TLS, which only its own user may be able to reach.
 
+    It keeps the results of trainings where `find_final` says, or else in a temporary folder.
+
     Attributes:
         status: The job's latest status, as `JobMonitor` describes it, with the relay's own figures under "relay".
         reports: What it passes between the launchers of the sites.
@@ -95,7 +98,10 @@ class RelayServer:
         keys: KeyFolder,
         read_shared: Callable[[], SharedFiles | None] = lambda: None,
         local_listener: socket.socket | None = None,
+        find_final: FindFinal | None = None,
     ) -> None:
+        self._undo = ExitStack()
+        self._find_final = find_final or self._undo.enter_context(keeping_finals())
         self._local_listener = local_listener
         self._read_shared = read_shared
         self._listener = listener
@@ -128,7 +134,7 @@ class RelayServer:
 
     def _run(self) -> None:
         try:
-            with self._listener:
+            with self._listener, self._undo:
                 asyncio.run(self._serve())
             self._ended.set_result(None)
         except Exception as error:
@@ -203,6 +209,7 @@ class RelayServer:
             messages.LANE_PATH: self._serve_lane,
             messages.ECHO_PATH: self._serve_echo,
             messages.FILES_PATH: self._serve_files,
+            messages.FINALS_PATH: self._serve_finals,
         }
         try:
             route = routes.get(request.path)
@@ -380,10 +387,18 @@ class RelayServer:
     async def _serve_files(self, guest: _Guest) -> web.StreamResponse:
         if (shared := await asyncio.to_thread(self._read_shared)) is None:
             raise _Refusal("no-offer")
+        return await self._answer(guest, lambda x: serve_files(x, shared, self.reports, guest.invitation.name))
+
+    async def _serve_finals(self, guest: _Guest) -> web.StreamResponse:
+        return await self._answer(guest, lambda x: serve_finals(x, self._find_final))
+
+    async def _answer(
+        self, guest: _Guest, serve: Callable[[web.WebSocketResponse], Awaitable[None]]
+    ) -> web.StreamResponse:
         connection = await self._upgrade(guest, messages.MAX_TEXT_BYTES)
         try:
             with suppress(ConnectionError, TimeoutError):
-                await serve_files(connection, shared, self.reports, guest.invitation.name)
+                await serve(connection)
         except Malformed as error:
             await self._reject(connection, error)
         finally:
