@@ -103,6 +103,24 @@ def finish(futures):
     return sites
 
 
+def test_batch_norm_leaves_each_part_16_examples_or_refuses_the_job(relay):
+    def fit(name, **options):
+        sizes = []
+        model = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 1)).double()
+        model.register_forward_pre_hook(lambda m, x: sizes.append(len(x[0])) if m.training and has_begun else None)
+        has_begun = []
+        watch = type("Watch", (anabranch.Callback,), {"on_task_begin": lambda *_: has_begun.append(True)})
+        invitation = {"join": relay.address, **relay.invite_by_file(name)}
+        anabranch.fit(model, DATA, callbacks=[watch()], split_batches=True, **COMMON | RECIPE | invitation | options)
+        return sizes
+
+    with pytest.raises(UsageError, match="batch norm needs at least 16"):
+        fit("small")
+    futures = [start(fit, name, batch_size=40, start_sites=3) for name in "abc"]
+    sizes = [size for future in futures for size in future.result(scale_timeout(60))]
+    assert (min(sizes) >= 16, sum(sizes)) == (True, 30 * 40)
+
+
 def list_examples(sites, step):
     return [example for site in sites for example in site.examples.get(step, ())]
 

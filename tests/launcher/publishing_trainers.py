@@ -81,23 +81,11 @@ def train_transformers(name):
     return trainer.model, [state.global_step, state.best_global_step, state.best_metric]
 
 
-class ScheduleFree(torch.optim.SGD):
-    """An optimizer that shifts the weights for an evaluation."""
-
-    def train(self, shift=0.0):
-        for group in self.param_groups:
-            for parameter in group["params"]:
-                parameter.data += shift - group.get("shift", 0.0)
-            group["shift"] = shift
-
-    def eval(self):
-        self.train(0.125)
-
-
 def train_lightning(name):
     import lightning
     from huggingface_hub import create_repo, upload_file
     from lightning.pytorch import callbacks, loggers
+    from schedulefree import SGDScheduleFree
 
     class Module(lightning.LightningModule):
         def __init__(self):
@@ -121,7 +109,7 @@ def train_lightning(name):
             getattr(self.optimizers(), "train", int)()
 
         def configure_optimizers(self):
-            kind = ScheduleFree if "SCHEDULE_FREE" in os.environ else torch.optim.SGD
+            kind = SGDScheduleFree if "SCHEDULE_FREE" in os.environ else torch.optim.SGD
             return kind(self.parameters(), lr=0.03, momentum=0.1)
 
     class Tracker(loggers.Logger):

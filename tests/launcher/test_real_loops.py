@@ -156,6 +156,22 @@ def test_late_trainer_finds_its_place_after_unusual_epochs(start, name):
 
 
 @pytest.mark.full_only
+def test_batch_that_grows_gives_the_lone_weights_after_a_resume(start):
+    command = ("--", PYTHON, "real_trainers.py", "lightning+grows")
+    epochs = {"EPOCHS": "12"}
+    alone = start(*command[2:], "plain", place="alone", program=[PYTHON], environment=epochs)
+    first = start("host", *UNCHECKED, *command, environment=epochs | {"WAIT_AT": "13"})
+    first.await_text("waiting")
+    first.process.terminate()
+    first.process.wait()
+    assert "resumes from" in start("host", "--try-sites", "2", *command, environment=epochs).finish()
+    alone.finish()
+    sites = read_results(first.folder)
+    assert len(sites) == 2
+    assert list_unequal(read_results(alone.folder)[0], sites, tolerance=1e-5) == []
+
+
+@pytest.mark.full_only
 @pytest.mark.parametrize(("name", "owner"), [("lightning+unfreezes", "Module"), ("trainer+unfreezes", "Callback")])
 def test_hook_that_will_unfreeze_layers_is_refused_before_the_job(start, name, owner):
     output = " ".join(start("host", *LOOPBACK, "--", PYTHON, "real_trainers.py", name).finish(2).split())
