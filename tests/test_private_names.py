@@ -32,6 +32,7 @@ OTHER_OWNERS = {  # NumPy, Numba, or another module of Anabranch
     "objectives/fully_sharded.py": {"_parameters"},
     "objectives/split.py": {"_parameters"},
     "seeding.py": {"_rand", "_bit_generator"},
+    "sites/transport/tunnel/endpoint.py": {"_UniffiRustBufferBuilder", "_reserve"},  # iroh's, which only it imports
     "strategies/parameter_server/replicated/server.py": {"_buffers"},
 }
 

@@ -25,8 +25,15 @@ JOBS = {
 }
 
 
-@pytest.mark.processes
-@pytest.mark.timeout(scale_timeout(400))
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(scale_timeout(600))]
+
+
+@pytest.fixture(autouse=True)
+def _needs_namespaces():
+    if not shutil.which("unshare") or subprocess.run([*UNSHARE, "sh", "-c", PROBE], capture_output=True).returncode:
+        pytest.skip("Network namespaces with NAT need root, iproute2 and nftables.")
+
+
 @pytest.mark.parametrize(
     ("network", "job"),
     [
@@ -37,8 +44,6 @@ JOBS = {
     ],
 )
 def test_friend_in_an_empty_folder_ends_with_the_hosts_weights(network, job, tmp_path):
-    if not shutil.which("unshare") or subprocess.run([*UNSHARE, "sh", "-c", PROBE], capture_output=True).returncode:
-        pytest.skip("Network namespaces with NAT need root, iproute2 and nftables.")
     if network == "ssh" and not shutil.which("sshd"):
         pytest.skip("A tunnel needs the sshd of OpenSSH.")
     (folder := tmp_path / "host").mkdir()
@@ -56,3 +61,20 @@ def test_friend_in_an_empty_folder_ends_with_the_hosts_weights(network, job, tmp
     [first], [second] = ([*(tmp_path / name).glob(pattern)] for name in ("host", "friend"))
     read = (lambda path: json.loads(path.read_text())["weights"]) if job == "script" else type(first).read_bytes
     assert read(first) == read(second)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        pytest.param("train home home", marks=pytest.mark.core),
+        *(
+            pytest.param(words, marks=pytest.mark.full_only)
+            for words in ("train double double", "train home symmetric", "train home noudp", "survive home home")
+        ),
+        "diagnose home home",
+    ],
+)
+def test_homes_without_a_reachable_port_meet_across_the_internet(words, tmp_path):
+    command = [*UNSHARE, PYTHON, HERE / "home_routers.py", tmp_path, *words.split()]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=scale_timeout(500), check=False)
+    assert result.returncode == 0, result.stderr

@@ -314,6 +314,20 @@ def test_thousand_idle_connections_are_closed_and_lock_nobody_out(relay, monkeyp
     assert refusals["crowded"] + refusals["slow"] == 1000
 
 
+def test_flood_through_a_tunnel_closes_only_the_connections_of_its_own_key(relay, monkeypatch):
+    monkeypatch.setattr(port, "MAX_STRANGERS", 8)
+    listener, inlet = (socket.create_server(("127.0.0.1", 0)) for _ in range(2))
+    with inlet, closing(server.RelayServer(listener, relay.keys, tunnel_listener=inlet)):
+        connections = []
+        for key in (b"a" * 32, *[b"b" * 32] * 20):
+            connections.append(socket.create_connection(inlet.getsockname()))
+            connections[-1].sendall(key)
+        wait_until(lambda: all(map(is_closed, connections[1:10])))
+        assert not is_closed(connections[0])
+    for connection in connections:
+        connection.close()
+
+
 def test_one_token_cannot_take_all_connections(relay, monkeypatch):
     monkeypatch.setattr(server, "MAX_PER_TOKEN", 2)
     greedy, modest = relay.make_relay("greedy"), relay.make_relay("modest")

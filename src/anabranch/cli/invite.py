@@ -52,7 +52,7 @@ def main(arguments: Sequence[str]) -> int:
         notice(f"{options.name} already has a token, which stays valid. `anabranch revoke` ends all tokens of a name.")
     token = dataclasses.replace(keys.invite(options.name, is_read_only=options.read_only), address=address)
     if job and (place := address or job.read().invited_address):
-        token = token.with_hosts(place)
+        token = dataclasses.replace(token.with_hosts(place), tunnel=keys.find_tunnel(job.read().relay))
     make_file_private(sys.stdout)
     try:
         sys.stdout.write(f"{token.reveal()}\n")

@@ -29,6 +29,7 @@ from anabranch.sites.monitoring.monitor import (
 from anabranch.sites.transport.relay.dialer import DialError, fetch_status
 from anabranch.sites.transport.relay.reaching import find_token_address
 from anabranch.sites.transport.relay.tokens import TOKEN, Relay, find_relay, is_token_file
+from anabranch.sites.transport.tunnel.control import describe_path
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import COLUMNS, capitalize_first, escape_unprintable, shell_quote, wrap_lines
 from anabranch.utils.output import print_lines
@@ -166,6 +167,8 @@ def format_status(status: Status) -> Iterator[str]:
         yield from _format_table([[*map(escape_unprintable, row)] for row in zip(*columns, strict=True)])
         if advice := describe_batches(status.get("balanced_batches", {})):
             yield from wrap_lines(escape_unprintable(advice), COLUMNS)
+    for name, path in status.get("relay", {}).get("paths", {}).items():
+        yield from wrap_lines(escape_unprintable(describe_path(name, path, status["relay"]["url"])), COLUMNS)
     if losses := status["losses"]:
         indices = sorted({round(step * (len(losses) - 1) / (_SHOWN_LOSSES - 1)) for step in range(_SHOWN_LOSSES)})
         yield ""

@@ -9,14 +9,19 @@ from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder, locking, save_token
-from anabranch.launcher.lines import append_to_log
+from anabranch.launcher.lines import append_to_log, say
 from anabranch.sites import (
     DEFAULT_PORT,
     JobLog,
     RelayServer,
     Reports,
     Token,
+    Tunnel,
+    TunnelSettings,
     describe_listener,
+    describe_lost_relay,
+    describe_path,
+    describe_relay,
     format_host,
     listen,
     listening_locally,
@@ -24,7 +29,8 @@ from anabranch.sites import (
     parse_relay_address,
     read_token,
 )
-from anabranch.utils.platforms import list_own_addresses, raise_open_file_limit
+from anabranch.utils.formatting import format_name_list
+from anabranch.utils.platforms import is_wsl, list_own_addresses, raise_open_file_limit
 
 LOOPBACK = "127.0.0.1"
 _TRIED_PORTS = 20
@@ -61,6 +67,9 @@ class HostCoordinator:
         self._own = own
         self._undo = ExitStack()
         self._server: RelayServer | None = None
+        self._tunnel: Tunnel | None = None
+        self._has_relay = True
+        self._paths = dict[str, str]()  # the last that has been reported for each site
         self._log = self._undo.enter_context(closing(JobLog()))
 
     def start(self, record: JobRecord, *, is_private: bool = False) -> JobRecord:
@@ -78,9 +87,15 @@ class HostCoordinator:
             keys.prepare()
             local_listener = undo.enter_context(listening_locally(keys.read_fingerprint()))
             self.environment = describe_listener(local_listener)
-            self._server = undo.enter_context(
-                closing(RelayServer(listener, keys, self._folder.read_shared, local_listener, self._find_final))
-            )
+            inlet = None if record.relay is None else undo.enter_context(socket.create_server((LOOPBACK, 0)))
+            if inlet:
+                settings = TunnelSettings(record.relay or "", inlet.getsockname()[1], keys.read_tunnel_secret().hex())
+                self._tunnel = undo.enter_context(closing(Tunnel(settings)))
+                record = replace(record, relay=self._tunnel.state.relay)
+            server = RelayServer(listener, keys, self._folder.read_shared, local_listener, self._find_final, inlet)
+            self._server = undo.enter_context(closing(server))
+            if tunnel := self._tunnel:
+                server.read_tunnel = lambda: tunnel.state
             self._undo.enter_context(undo.pop_all())
         hosts = _list_own_hosts(has_ipv6=":" in host) if ip_address(host).is_unspecified else [host]
         invited = record.address or f"{','.join(map(format_host, hosts))}:{port}"
@@ -104,7 +119,19 @@ class HostCoordinator:
         lines = list(self._log.follow(status))
         for line in lines:
             append_to_log(self._folder.path / "coordinator.log", line)
+        if self._tunnel:
+            self._report_tunnel(self._tunnel, status["relay"].get("paths", {}))
         return status, lines
+
+    def _report_tunnel(self, tunnel: Tunnel, paths: dict[str, str]) -> None:
+        state = tunnel.state
+        if state.has_relay not in (None, self._has_relay):
+            self._has_relay = not self._has_relay
+            lost = f"{describe_lost_relay(state.relay)} Until it answers, only the token's own addresses work."
+            say("The relay now answers, so the token works from anywhere." if self._has_relay else lost)
+        for name, path in paths.items() - self._paths.items():
+            say(describe_path(name, path, state.relay))
+        self._paths |= paths
 
     @property
     def reports(self) -> Reports:
@@ -116,17 +143,17 @@ class HostCoordinator:
         reports = self.reports.mismatches
         return [(name, reports.pop(name)) for name in list(reports)]
 
-    def issue_token(self, name: str, address: str, path: Path) -> Token | None:
+    def issue_token(self, name: str, address: str, path: Path, relay: str | None = None) -> Token | None:
         """Return the token of `name` with that `address`, and keep it at `path`. Return None if it has been revoked.
 
-        The address may have several hosts, as in HOST,HOST:PORT.
+        The address may have several hosts, as in HOST,HOST:PORT. With the URL of a `relay`, the token has the tunnel.
         """
         keys = self._folder.keys
         token = read_token(token_file=str(path)) if path.is_file() else keys.invite(name)
         assert token is not None
         if keys.was_revoked(token.secret):
             return None
-        token = token.with_hosts(address)
+        token = replace(token.with_hosts(address), tunnel=keys.find_tunnel(relay))
         save_token(token, path)
         return token
 
@@ -143,7 +170,23 @@ def find_local_address(record: JobRecord) -> str:
     return normalize_relay_address(f"{format_host(host)}:{port}")
 
 
-def describe_wsl_port(port: str) -> str:
+def describe_reach(record: JobRecord) -> str:
+    """Return sentences on the places from which the tokens of the job with that `record` work."""
+    if record.relay:
+        return f"The token works from any network. The machines meet at {describe_relay(record.relay)}."
+    names, _, port = str(record.invited_address).removeprefix("https://").rpartition(":")
+    hosts = names.split(",")
+    if all(map(is_loopback, hosts)):
+        reach = f"Only this machine can reach {names}. For others, pass --internet, or --address HOST:{port}."
+    else:
+        reach = (
+            f"The token works only where port {port} of {format_name_list(hosts)} can be reached. For any other "
+            "network, pass --internet."
+        )
+    return f"{reach} {_describe_wsl_port(str(record.listen).rpartition(':')[2])}" if is_wsl() else reach
+
+
+def _describe_wsl_port(port: str) -> str:
     """Return how other machines can reach that `port` in WSL, which by default has a network of its own."""
     return (
         "By default, other machines cannot reach WSL. Set networkingMode=mirrored in .wslconfig, or forward the port "

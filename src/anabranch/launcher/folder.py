@@ -82,6 +82,7 @@ class JobRecord:
         has_own_data: Whether a site may have other examples than the host.
         is_edited: Whether the user has resumed it with other files, variables or arguments.
         salt: The key of the hashes that stand for a table's categories, if it has begun with --send-nothing.
+        relay: With --internet, the URL of its relay of iroh, or "" until a public one has been chosen.
     """
 
     command: list[str] = field(default_factory=list)
@@ -108,6 +109,7 @@ class JobRecord:
     has_own_data: bool = False
     is_edited: bool = False
     salt: str = ""
+    relay: str | None = None
 
     @property
     def settings(self) -> dict[str, Any]:

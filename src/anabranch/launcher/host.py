@@ -21,7 +21,7 @@ from anabranch.launcher.coordinator import (
     LOOPBACK,
     HostCoordinator,
     check_port,
-    describe_wsl_port,
+    describe_reach,
     find_everywhere,
     find_listening_address,
     find_local_address,
@@ -44,6 +44,8 @@ from anabranch.sites import (
     SharedFiles,
     Token,
     check_address,
+    check_iroh,
+    check_relay_url,
     choose_address,
     is_hash_seed,
     normalize_relay_address,
@@ -53,12 +55,13 @@ from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
 from anabranch.utils.launch_info import HOST, NEW_JOB, OWN_COORDINATOR
 from anabranch.utils.output import print_line
-from anabranch.utils.platforms import delete_tree, is_wsl
+from anabranch.utils.platforms import delete_tree
 
 _MAX_SITES = 256
 _DISTINCT_FLAGS = (
     "--try-sites",
     "--invite",
+    "--internet",
     "--send",
     "--send-nothing",
     "--own-data",
@@ -84,6 +87,11 @@ class HostOptions(SiteOptions):
     """Number of tokens to print, one for each machine that joins. Default: 1, or what --start-sites needs."""
     start_sites: int | None = plain_option("N")
     """Number of sites for which the job waits at its start. Default: 1, so that training begins at once."""
+    internet: bool | None = None
+    """Let the token work from any network, without a forwarded port. The machines meet at a public relay of iroh's
+    makers, which sees their addresses, but no content. The job remembers it."""
+    relay: str | None = plain_option("URL")
+    """Like --internet, with your own relay of iroh. The job remembers it."""
     address: str | None = plain_option("HOST:PORT")
     """Address at which the other sites reach this machine, which goes into their tokens. The job remembers it.
     Default: this machine's own addresses, with port 29400 or the next free one."""
@@ -260,11 +268,13 @@ def _check_options(options: HostOptions) -> None:
     for name, least in (("try_sites", 1), ("invite", 0), ("start_sites", 1)):
         if (value := getattr(options, name)) is not None and not least <= value <= _MAX_SITES:
             raise UsageError(f"--{name.replace('_', '-')} must be from {least} to {_MAX_SITES}, but is {value}.")
+    if options.relay is not None and options.internet is False:
+        raise UsageError("--relay cannot be combined with --no-internet. Remove one of them.")
     conflicts = {
         "new": ("resume", "job", "take_over"),
         "take_over": ("job", "token_file", "try_sites"),
-        "token_file": ("address", "listen", "invite", "try_sites", "send", "withdraw", "env"),
-        "try_sites": ("invite", "send", "withdraw", "env"),
+        "token_file": ("address", "listen", "invite", "try_sites", "send", "withdraw", "env", "internet", "relay"),
+        "try_sites": ("internet", "relay", "invite", "send", "withdraw", "env"),
         "send_nothing": ("send",),
     }
     for name, others in conflicts.items():
@@ -298,9 +308,18 @@ def _add_options(record: JobRecord, options: HostOptions) -> JobRecord:
         if options.listen or options.address:
             raise UsageError(f"--try-sites serves only this machine. Use {LOOPBACK} as the address, or remove that.")
         record = replace(record, address=None, listen=None)
+    if options.relay is not None or options.internet:
+        record = replace(
+            record, relay=(record.relay or "") if options.relay is None else check_relay_url(options.relay)
+        )
+    elif options.internet is False or options.try_sites or options.token_file:
+        record = replace(record, relay=None)
+    if record.relay is not None:
+        check_iroh()
+    needs_coordinator = options.address or options.listen or options.invite or options.try_sites
     if options.token_file:
         record = replace(record, token_file=str(Path(options.token_file).resolve()))
-    elif options.address or options.listen or options.invite or options.try_sites:  # They ask for a coordinator here.
+    elif needs_coordinator or record.relay is not None:
         record = replace(record, token_file=None)
     if options.send or options.send_nothing:
         record = replace(record, sends_nothing=options.send_nothing)
@@ -440,7 +459,8 @@ class _Host:
             return
         count = max(1, (options.start_sites or 1) - 1) if options.invite is None else options.invite
         for name in self._name_other_sites(count):
-            if token := coordinator.issue_token(name, invited, self._folder.path / "invited" / f"{name}.token"):
+            path = self._folder.path / "invited" / f"{name}.token"
+            if token := coordinator.issue_token(name, invited, path, self._record.relay):
                 say(f"To add a machine as {name}, run this there. Keep the line as secret as a password.")
                 print_line(f"  anabranch join {token.reveal()}")
             else:
@@ -450,17 +470,8 @@ class _Host:
                 f"The job waits for {options.start_sites} sites, which needs {format_count(missing, 'more token')}. "
                 "`anabranch invite NAME` prints one."
             )
-        names, _, port = invited.removeprefix("https://").rpartition(":")
-        hosts = names.split(",")
-        if count and all(map(is_loopback, hosts)):
-            say(f"Only this machine can reach {names}. For others, pass --address HOST:{port}, or forward that port.")
-        elif count and not self._record.address:
-            say(
-                f"The token leads to port {port} of {format_name_list(hosts)}. From another network, sites need "
-                "--address HOST:PORT, a VPN or a tunnel."
-            )
-        if count and is_wsl():
-            say(describe_wsl_port(self._local_address.rpartition(":")[2]))
+        if count:
+            say(describe_reach(self._record))
         token_file = self._folder.get_site().token_file
         if self._record.site_folder:  # The user's terminal is still in the folder of `join`.
             token_file = token_file.resolve()

@@ -11,7 +11,7 @@ from anabranch.launcher.folder import JobFolder, JobRecord
 from anabranch.launcher.lines import say
 from anabranch.utils.formatting import escape_unprintable
 
-_KEPT_BY_NEW_JOB = ("address", "listen", "invited_address", "sends_nothing", "has_own_data", "seed")
+_KEPT_BY_NEW_JOB = ("address", "listen", "invited_address", "relay", "sends_nothing", "has_own_data", "seed")
 _SHOWN_CHARACTERS = 56
 
 

@@ -27,7 +27,9 @@ from anabranch.sites import (
     Relay,
     Token,
     choose_address,
+    describe_path,
     fetch_status,
+    find_site_tunnel,
     parse_relay_address,
     read_token,
     strip_invitation,
@@ -70,7 +72,10 @@ def join_job(token_argument: str, options: JoinOptions, command: Sequence[str]) 
     except NoAddressAnswers:
         if not site.token_file.exists():
             raise
-        token = token.with_address(str(read_addressed_token(str(site.token_file)).address))  # It may return there.
+        tunnel = find_site_tunnel(token)  # The host may return there, or else where it was.
+        token = token.with_address(
+            tunnel.address if tunnel else str(read_addressed_token(str(site.token_file)).address)
+        )
     check_coordinator(token)
     offer = find_offer(token) if is_hosted else None
     site = _choose_site(site, token, offer, options)
@@ -106,6 +111,10 @@ def _begin_site(site: SiteFolder, token: Token, offer: Offer | None, options: Jo
         site.forget_job(is_new=options.new)
     check_nesting(site.path)
     hosted = site.describe("")
+    if token.tunnel:  # A take-over needs it.
+        hosted.write_note("relay", token.tunnel.relay)
+    if (tunnel := find_site_tunnel(token)) and tunnel.address == token.address:
+        tunnel.follow_path(lambda path: say(describe_path("the host", path, tunnel.state.relay)))
     if offer and (offer.origin or hosted.read_lineage()):
         hosted.write_lineage(Lineage(offer.origin, offer.hosts, site.read_lineage().first_name or token.name))
 

@@ -58,7 +58,7 @@ def take_over(name: str) -> tuple[JobFolder, JobRecord]:
     job = JobFolder(jobs[-1].number + 1 if jobs else 1)
     options = site.describe("").read_note("options") or {}
     record = JobRecord(run.command, "begun", run_name=name, site_name=token.name, site_folder=site_folder)
-    record = replace(record, **options, **site.read_seeds() or {})
+    record = replace(record, relay=site.describe("").read_note("relay"), **options, **site.read_seeds() or {})
     if run.offer:
         job.write_shared(SharedFiles(run.offer, Path.cwd(), {each.name: 0 for each in run.offer.files}))
     has_files = bool(run.offer and run.offer.files)  # A site's own files are not for the others.

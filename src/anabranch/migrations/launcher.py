@@ -2,7 +2,7 @@
 
 Format 1 had no measurements, 2 no seeds and no variables, and 3 no progress. Those fields have defaults. Format 4 had
 the absolute path of a site that has taken over, which no longer holds once the working folder has moved. Format 5 had
-no files, no salt and no rule for the data.
+no files, no salt and no rule for the data, and 6 no relay.
 """
 
 import json
@@ -10,9 +10,10 @@ from collections.abc import Mapping
 from pathlib import Path, PureWindowsPath
 from typing import Any
 
-JOB_FORMAT = 6
+JOB_FORMAT = 7
 OFFER_FORMAT = 5
 _RELATIVE_PATHS = 5
+_DATA_RULE = 6
 
 
 def upgrade_job_record(stored: Mapping[str, Any], folder_name: str) -> dict[str, Any]:
@@ -21,7 +22,7 @@ def upgrade_job_record(stored: Mapping[str, Any], folder_name: str) -> dict[str,
     if stored["format"] < _RELATIVE_PATHS and fields.get("site_folder"):
         hidden, site = PureWindowsPath(fields["site_folder"]).parts[-2:]  # It reads both kinds of slash.
         fields["site_folder"] = f"{'../' if folder_name == f'job-{site}' else ''}{hidden}/{site}"
-    if stored["format"] < JOB_FORMAT and fields.get("state") == "begun":  # It may have admitted any examples.
+    if stored["format"] < _DATA_RULE and fields.get("state") == "begun":  # It may have admitted any examples.
         fields["has_own_data"] = True
     return fields
 

@@ -130,6 +130,7 @@ if TYPE_CHECKING:
         Relay,
         Token,
         check_no_token,
+        check_relay_url,
         check_same_coordinator,
         find_relay,
         format_host,
@@ -141,6 +142,15 @@ if TYPE_CHECKING:
         using_token,
     )
     from anabranch.sites.transport.relay.transfer import FileChanged
+    from anabranch.sites.transport.tunnel.control import (
+        Tunnel,
+        check_iroh,
+        describe_lost_relay,
+        describe_path,
+        describe_relay,
+        find_site_tunnel,
+    )
+    from anabranch.sites.transport.tunnel.messages import TunnelSettings
 
 __all__ = [
     "CLOSING",
@@ -209,11 +219,15 @@ __all__ = [
     "State",
     "StepClock",
     "Token",
+    "Tunnel",
+    "TunnelSettings",
     "Visit",
     "add_rollback",
     "can_take_whole",
     "check_address",
+    "check_iroh",
     "check_no_token",
+    "check_relay_url",
     "check_same_coordinator",
     "check_site_options",
     "choose_address",
@@ -223,6 +237,9 @@ __all__ = [
     "describe_balance",
     "describe_gain",
     "describe_listener",
+    "describe_lost_relay",
+    "describe_path",
+    "describe_relay",
     "describe_shares",
     "divide_batch",
     "divide_equally",
@@ -235,6 +252,7 @@ __all__ = [
     "find_name_problem",
     "find_place",
     "find_relay",
+    "find_site_tunnel",
     "find_token_address",
     "fit_costs",
     "format_difference",
@@ -321,9 +339,12 @@ export_lazily(
             "FINISHED Reports SharedFiles Visit fetch_files fetch_offer report_mismatch visit_host"
         ),
         "sites.transport.relay.finals": "fetch_final send_final",
+        "sites.transport.tunnel.control": "Tunnel check_iroh describe_lost_relay describe_path describe_relay "
+        "find_site_tunnel",
+        "sites.transport.tunnel.messages": "TunnelSettings",
         "sites.transport.relay.transfer": "FileChanged",
         "sites.transport.relay.tokens": "Relay check_no_token find_relay is_relay_address "
-        "parse_relay_address using_token check_same_coordinator "
+        "check_relay_url parse_relay_address using_token check_same_coordinator "
         "Token format_host normalize_relay_address read_token strip_invitation",
     },
 )

@@ -25,7 +25,7 @@ _SYNONYMS = {
 """Our flags for those of other tools that differ too much to be found as typos. A command offers its first."""
 _OFF = ("false", "no", "off", "0")
 _UNIT = re.compile(r"[kKMGT]?i?(bit|B|bps)(/s)?|[mu]?s|min|h")
-_ADDRESSES = ("join", "address", "coordinator", "listen")
+_ADDRESSES = ("join", "relay", "address", "coordinator", "listen")
 _COLUMNS_AND_CLASSES = ("labels", "target", "ignore", "categorical", "numeric", "sample_weight", "keep", "label")
 _BACKUPS = ("backup", "init_from")
 _MAY_HOLD_URL = frozenset((*_ADDRESSES, *_BACKUPS, *_COLUMNS_AND_CLASSES, "classes", "class_weight", "prompt"))

@@ -12,6 +12,8 @@ from anabranch.cli.diagnostics.facts import Finding, format_link_options, note, 
 from anabranch.errors import CommunicationError
 from anabranch.sites.transport.relay import messages
 from anabranch.sites.transport.relay.tokens import Relay, find_relay
+from anabranch.sites.transport.tunnel.control import PATH_REMEDY, describe_relay, find_site_tunnel
+from anabranch.sites.transport.tunnel.messages import DIRECT
 
 if TYPE_CHECKING:
     from aiohttp import ClientWebSocketResponse
@@ -47,7 +49,8 @@ def _check_relay(relay: Relay, seconds: float) -> list[Finding]:
         ok("token", f"valid for the site {relay.token.name}"),
     ]
     try:
-        return [*passed, _describe_link(*asyncio.run(_measure_relay(relay, seconds)))]
+        link = _describe_link(*asyncio.run(_measure_relay(relay, seconds)))
+        return [*passed, *_check_path(relay), link]
     except DialError as error:
         count = {"certificate": 1, "token": 2, "busy": 2}.get(error.cause, 0)
         name = {"certificate": "TLS", "busy": "port"}.get(error.cause, error.cause)
@@ -55,6 +58,18 @@ def _check_relay(relay: Relay, seconds: float) -> list[Finding]:
     except (TimeoutError, ConnectionError):
         remedy = "Look for a firewall or proxy that limits WebSockets, and for a tunnel with the wrong MTU."
         return [*passed, problem("link", "the connection opens, but then stops carrying data", remedy)]
+
+
+def _check_path(relay: Relay) -> list[Finding]:
+    tunnel = find_site_tunnel(relay.token)
+    if not (tunnel and tunnel.address == str(relay)):
+        return []
+    deadline = time.monotonic() + _DIAL_SECONDS
+    while not tunnel.path and time.monotonic() < deadline:
+        time.sleep(0.1)
+    if tunnel.path == DIRECT:
+        return [ok("path", "direct, through a tunnel of iroh")]
+    return [note("path", f"relayed by {describe_relay(tunnel.state.relay)}, which may be slow", PATH_REMEDY)]
 
 
 async def _measure_relay(relay: Relay, seconds: float) -> tuple[float, float]:

@@ -1,6 +1,7 @@
 """The coordinator's folder of keys: its certificate, and a record of each token that it has issued.
 
     tls/key.pem, tls/certificate.pem   made once. Every token pins this certificate
+    tls/tunnel.key                     the 32 bytes of the Ed25519 key with which `host --internet` is found
     tokens/HASH.json                   the name and the rights of the token whose secret has this SHA-256 hash
     tokens/HASH.revoked                the same file, once the token has been revoked
 
@@ -21,7 +22,7 @@ from typing import NamedTuple
 
 from anabranch.errors import UsageError
 from anabranch.sites.log.job import SITE_NAME
-from anabranch.sites.transport.relay.tokens import SECRET_BYTES, Token, encode_bytes
+from anabranch.sites.transport.relay.tokens import SECRET_BYTES, Token, TunnelAddress, encode_bytes
 from anabranch.utils.files import storage_error
 from anabranch.utils.formatting import format_name_list
 from anabranch.utils.notices import notice
@@ -98,6 +99,28 @@ class KeyFolder:
             return hashlib.sha256(ssl.PEM_cert_to_DER_cert(self.certificate.read_text(encoding="ascii"))).digest()
         except (OSError, ValueError):
             raise self._make_damage_error() from None
+
+    def read_tunnel_secret(self) -> bytes:
+        """Return the secret key of the coordinator's tunnel, which is made at the first call."""
+        path = self._key.with_name("tunnel.key")
+        with self._reporting_errors():
+            if not path.exists():
+                partial = path.with_name(f".tunnel-{secrets.token_hex(4)}")
+                _write_private(partial, secrets.token_bytes(SECRET_BYTES))
+                rename(partial, path)
+            secret = path.read_bytes()
+        if len(secret) != SECRET_BYTES:
+            raise self._make_damage_error()
+        return secret
+
+    def find_tunnel(self, relay: str | None) -> TunnelAddress | None:
+        """Return how sites find the coordinator's tunnel at the `relay` with that URL, if it has one."""
+        if not relay:
+            return None
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+        key = Ed25519PrivateKey.from_private_bytes(self.read_tunnel_secret())
+        return TunnelAddress(key.public_key().public_bytes_raw(), relay)
 
     def invite(self, name: str, *, is_read_only: bool = False) -> Token:
         """Return a new token for `name`. Its secret is not stored, and earlier tokens of that name stay valid."""

@@ -1,4 +1,7 @@
-"""The address at which a token's coordinator is reached. That of `anabranch host` may have several, which are tried."""
+"""The address at which a token's coordinator is reached. That of `anabranch host` may have several, which are tried.
+
+If none of them answers soon, a token with a tunnel also tries that.
+"""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
@@ -13,9 +16,12 @@ from anabranch.sites.transport.relay.tokens import (
     parse_relay_address,
     read_token,
 )
+from anabranch.sites.transport.tunnel.control import describe_lost_relay, find_site_tunnel, open_site_tunnel
 from anabranch.utils.formatting import format_name_list
 
 _ANSWER_SECONDS = 8.0
+_HEAD_START_SECONDS = 2.0
+_TUNNEL_SECONDS = 15.0
 
 
 class NoAddressAnswers(UsageError):
@@ -24,7 +30,7 @@ class NoAddressAnswers(UsageError):
 
 def choose_address(token: Token) -> str | None:
     """Return the address of `token`, if it has any. Of several, that is the first with the token's certificate."""
-    if len(token.hosts) < 2:
+    if len(token.hosts) < (1 if token.tunnel else 2):
         return token.address
     return reach_coordinator(token)
 
@@ -34,13 +40,28 @@ def reach_coordinator(token: Token) -> str:
     assert token.address is not None
     host, port = parse_relay_address(token.address)
     with ThreadPoolExecutor(1) as thread:  # A notebook's own thread already runs an event loop.
-        return thread.submit(asyncio.run, _race([Relay(each, port, token) for each in token.hosts or [host]])).result()
+        relays = [Relay(each, port, token) for each in token.hosts or [host]]
+        return thread.submit(asyncio.run, _race(relays)).result()
+
+
+async def _probe_tunnel(token: Token, others: list[asyncio.Task[Relay]]) -> Relay:
+    from anabranch.sites.transport.relay.dialer import probe
+
+    await asyncio.wait(others, timeout=_HEAD_START_SECONDS)
+    for task in others:
+        if task.done() and not task.exception():
+            return task.result()
+    tunnel = await asyncio.to_thread(open_site_tunnel, token)
+    return await probe(Relay(*parse_relay_address(tunnel.address), token), _TUNNEL_SECONDS)
 
 
 async def _race(relays: list[Relay]) -> str:
     from anabranch.sites.transport.relay.dialer import DialError, probe  # It loads aiohttp.
 
     tasks = [asyncio.create_task(probe(relay, _ANSWER_SECONDS)) for relay in relays]
+    token = relays[0].token
+    if token.hosts and token.tunnel:
+        tasks.append(asyncio.create_task(_probe_tunnel(token, [*tasks])))
     failures = list[DialError]()
     try:
         for task in asyncio.as_completed(tasks):
@@ -57,10 +78,16 @@ async def _race(relays: list[Relay]) -> str:
     causes = {each.cause: each for each in failures}
     remedy = (
         "If its job has finished, it has ended. Otherwise check that `anabranch host` runs, and that its firewall "
-        "opens that port. From another network, the host must "
+        "opens that port. From another network, the host must pass --internet, or "
         f"forward the port and pass --address HOST:{port}, or share a VPN with you, or run: ssh -R {port}:127.0.0.1:"
         f"{port} THIS_MACHINE"
     )
+    if tunnel := find_site_tunnel(token):
+        hosts += ", nor across the internet"
+        remedy = "If its job has finished, it has ended. Otherwise check that `anabranch host` runs and is online."
+        if tunnel.state.has_relay is not True:
+            remedy = describe_lost_relay(tunnel.state.relay)
+        causes = {}  # Those of other machines at the same private addresses would mislead.
     if "certificate" in causes:
         remedy = f"Another coordinator answers there, so ask for the token of the present job. Otherwise: {remedy}"
     elif "proxy" in causes:

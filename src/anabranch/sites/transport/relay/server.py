@@ -27,6 +27,7 @@ from anabranch.sites.transport.relay.keys import Invitation, KeyFolder
 from anabranch.sites.transport.relay.messages import Malformed
 from anabranch.sites.transport.relay.port import Port, abort
 from anabranch.sites.transport.relay.switch import End, Switch, list_sites
+from anabranch.sites.transport.tunnel.messages import State
 
 MAX_PER_TOKEN = 1024
 """The number of connections of one site in a job of single processes."""
@@ -85,10 +86,12 @@ class RelayServer:
     It offers its sites whatever `read_shared` returns. No message can change that. It also serves a `local_listener`,
     without TLS, which only its own user may be able to reach.
 
-    It keeps the results of trainings where `find_final` says, or else in a temporary folder.
+    It keeps the results of trainings where `find_final` says, or else in a temporary folder. A tunnel connects to
+    its `tunnel_listener`.
 
     Attributes:
         status: The job's latest status, as `JobMonitor` describes it, with the relay's own figures under "relay".
+        read_tunnel: Function that returns the state of its tunnel.
         reports: What it passes between the launchers of the sites.
     """
 
@@ -99,7 +102,11 @@ class RelayServer:
         read_shared: Callable[[], SharedFiles | None] = lambda: None,
         local_listener: socket.socket | None = None,
         find_final: FindFinal | None = None,
+        tunnel_listener: socket.socket | None = None,
     ) -> None:
+        self.read_tunnel: Callable[[], State] = State
+        self._sources = dict[str, str]()  # of each site's latest control connection
+        self._tunnel_listener = tunnel_listener
         self._undo = ExitStack()
         self._find_final = find_final or self._undo.enter_context(keeping_finals())
         self._local_listener = local_listener
@@ -146,21 +153,24 @@ class RelayServer:
         asyncio.get_running_loop().set_exception_handler(_report_unless_disconnected)
         limits: dict[str, Any] = {"max_headers": _MAX_HEADERS, "auto_decompress": False, "lingering_time": 0}
         server = web.Server(self._handle, handler_cancellation=True, access_log=None, logger=quiet, **limits)
-        self._port = Port(self._listener, self._context, server, self._refusals)
-        accepting = asyncio.create_task(self._port.serve())
+        self._port = Port(self._context, server, self._refusals)
+        accepting = [asyncio.create_task(self._port.serve(self._listener))]
+        if self._tunnel_listener:
+            accepting.append(asyncio.create_task(self._port.serve(self._tunnel_listener, is_tunnel=True)))
         local = None
         if self._local_listener:
             local = await asyncio.get_running_loop().create_unix_server(server, sock=self._local_listener)
         try:
             while not self._is_closing:
-                if (await asyncio.wait([accepting], timeout=_TICK_SECONDS))[0]:
-                    accepting.result()
+                for failed in (await asyncio.wait(accepting, timeout=_TICK_SECONDS))[0]:
+                    failed.result()
                 self._expel_revoked()
                 self._measure_load()
                 self.status = self._make_status()  # before the hub forgets the last heartbeats of sites that have left
                 self._hub.tick()
         finally:
-            accepting.cancel()
+            for task in accepting:
+                task.cancel()
             if local:
                 local.close()
             for guest in self._guests:
@@ -169,7 +179,14 @@ class RelayServer:
 
     def _make_status(self) -> Status:
         figures = {"connections": len(self._guests), "relayed_bytes": self._switch.relayed_bytes}
-        relay = figures | {"refusals": dict(self._refusals), "load": self._load, "slowdown": self._hub.slowdown}
+        relay: dict[str, Any] = figures | {
+            "refusals": dict(self._refusals),
+            "load": self._load,
+            "slowdown": self._hub.slowdown,
+        }
+        tunnel = self.read_tunnel()
+        if paths := {name: tunnel.paths[x] for name, x in self._sources.items() if x in tunnel.paths}:
+            relay |= {"paths": paths, "url": tunnel.relay}
         hub = self._hub
         return self._monitor.observe(hub.job, hub.heartbeats, hub.list_departed(), hub.find_definition()) | {
             "relay": relay
@@ -298,8 +315,9 @@ class RelayServer:
     # WebSockets and lanes.
 
     async def _upgrade(self, guest: _Guest, max_bytes: int) -> web.WebSocketResponse:
-        self._port.welcome(guest.request.protocol)
-        is_control = guest.request.path == messages.CONTROL_PATH
+        source = self._port.welcome(guest.request.protocol)
+        if is_control := guest.request.path == messages.CONTROL_PATH:
+            self._sources[guest.invitation.name] = source
         connection = web.WebSocketResponse(compress=is_control, max_msg_size=max_bytes + 1, timeout=1)
         await connection.prepare(guest.request)
         return connection

@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from anabranch.errors import ANY_TOKEN_PREFIX, TOKEN_PREFIX, UsageError, flag
@@ -21,13 +22,23 @@ SECRET_BYTES = 32
 
 _ADDRESSED_PREFIX = "anabranch2."
 _HOSTED_PREFIX = "anabranch3."
-_FORM = re.compile(r"anabranch(?:1|[23]\.([\w-]+))\.([\w-]+)\.([\w-]{43})\.([\w-]{43})", re.ASCII)
+_TUNNELED_PREFIX = "anabranch4."
+_PLACED_PREFIXES = (_ADDRESSED_PREFIX, _HOSTED_PREFIX, _TUNNELED_PREFIX)
+_RELAY_URL = re.compile(r"https?://(?:[A-Za-z0-9.-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])(?::[1-9][0-9]{0,4})?/?")
+_FORM = re.compile(r"anabranch(?:1|[234]\.([\w-]+))\.([\w-]+)\.([\w-]{43})\.([\w-]{43})", re.ASCII)
 MAX_ADDRESSES = 8
 """The number of addresses in a token."""
 
 _MAX_FILE_BYTES = 4096
 _SCHEME = "https://"
 _given: ContextVar[str | None] = ContextVar("token", default=None)
+
+
+class TunnelAddress(NamedTuple):
+    """The public `key` of a host's tunnel, and the URL of the `relay` of iroh at which that is found."""
+
+    key: bytes
+    relay: str
 
 
 @dataclass(frozen=True)
@@ -41,6 +52,7 @@ class Token:
         address: The coordinator's address, https://HOST:PORT. A token of version 1 has none.
         hosts: In a token from `anabranch host`, the names and IP addresses that may reach the port of `address`. Its
             own is the first. Such a token is of version 3, and its coordinator offers the job's command and files.
+        tunnel: The way to a host whose `hosts` do not answer. Such a token is of version 4.
     """
 
     name: str
@@ -48,6 +60,7 @@ class Token:
     secret: str = field(repr=False)
     address: str | None = None
     hosts: tuple[str, ...] = ()
+    tunnel: TunnelAddress | None = None
 
     @classmethod
     def parse(cls, text: str, source: str) -> "Token":
@@ -57,11 +70,16 @@ class Token:
                 if SITE_NAME.fullmatch(name := _decode(match[2]).decode()):
                     token = cls(name, _decode(match[3]), match[4])
                     place = _decode(match[1] or "").decode()
-                    if match[0].startswith(_HOSTED_PREFIX):
+                    if match[0].startswith(_TUNNELED_PREFIX):
+                        place, key, relay = place.split()
+                        if len(_decode(key)) != SECRET_BYTES:
+                            raise ValueError(key)
+                        token = replace(token, tunnel=TunnelAddress(_decode(key), check_relay_url(relay)))
+                    if match[0].startswith((_HOSTED_PREFIX, _TUNNELED_PREFIX)):
                         return token.with_hosts(place)
                     return token.with_address(place) if match[1] else token
         prefix = ANY_TOKEN_PREFIX.search(text)
-        if prefix and prefix[0] not in (TOKEN_PREFIX, _ADDRESSED_PREFIX, _HOSTED_PREFIX):
+        if prefix and prefix[0] not in (TOKEN_PREFIX, *_PLACED_PREFIXES):
             raise UsageError(f"{source} holds a token of a newer release. Use the coordinator's release of Anabranch.")
         problem = "holds a damaged or incomplete token" if prefix else "holds no token"
         raise UsageError(f"{source} {problem}. Copy all of what `host` or `invite` has printed, without a line break.")
@@ -81,7 +99,9 @@ class Token:
         prefix = TOKEN_PREFIX
         if self.address and self.hosts:
             place = f"{','.join(map(format_host, self.hosts))}:{parse_relay_address(self.address)[1]}"
-            prefix = f"{_HOSTED_PREFIX}{encode_bytes(place.encode())}."
+            if self.tunnel:
+                place = f"{place} {encode_bytes(self.tunnel.key)} {self.tunnel.relay}"
+            prefix = f"{_TUNNELED_PREFIX if self.tunnel else _HOSTED_PREFIX}{encode_bytes(place.encode())}."
         elif self.address:
             prefix = f"{_ADDRESSED_PREFIX}{encode_bytes(self.address.removeprefix(_SCHEME).encode())}."
         return f"{prefix}{encode_bytes(self.name.encode())}.{encode_bytes(self.fingerprint)}.{self.secret}"
@@ -131,6 +151,13 @@ def normalize_relay_address(address: str) -> str:
     """Return "https://HOST:PORT" for that or for "HOST:PORT", or raise a `UsageError`."""
     host, port = parse_relay_address(address if is_relay_address(address) else f"{_SCHEME}{address}")
     return f"{_SCHEME}{format_host(host)}:{port}"
+
+
+def check_relay_url(url: str) -> str:
+    """Return `url`, or raise a `UsageError` unless it can be that of a relay of iroh."""
+    if not _RELAY_URL.fullmatch(url):  # It is not quoted, since it may hold a password.
+        raise UsageError("--relay must be https://HOST or https://HOST:PORT, without a path or a user.")
+    return url
 
 
 def read_token(*, token_file: str | None = None, token: str | None = None) -> Token | None:
@@ -186,7 +213,7 @@ def strip_invitation(text: str) -> str:
 
 def has_address(text: str) -> bool:
     """Return whether `text` is meant as a token of a version that holds an address."""
-    return _ADDRESSED_PREFIX in text or _HOSTED_PREFIX in text
+    return any(prefix in text for prefix in _PLACED_PREFIXES)
 
 
 def find_relay(address: object, *, token_file: str | None = None, token: str | None = None) -> Relay | None:
