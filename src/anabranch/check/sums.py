@@ -8,7 +8,7 @@ The compared steps already compute each batch whole and in two parts, so their c
     a sum of means, or of steps   those of the parts add up to twice that of the whole
     a clock                       a repeated step gives another
 
-`shown_sums.py` then finds out whether the script prints a sum as it is.
+`shown_sums.py` then tests whether the script prints one of these sums.
 """
 
 import math
@@ -102,7 +102,7 @@ class SumFinder:
 
 
 def _iter_divisions(steps: Mapping[range, _Changes]) -> Iterator[tuple[_Changes, ...]]:
-    """Yield the changes of a whole batch and of its two parts, among those of some `steps` by their positions."""
+    """Yield the changes of each batch in `steps` whose two parts are there too, followed by theirs."""
     for first, second in permutations(steps, 2):
         if first.stop == second.start and (whole := range(first.start, second.stop)) in steps:
             yield steps[whole], steps[first], steps[second]

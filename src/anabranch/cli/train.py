@@ -13,8 +13,8 @@ from anabranch.cli.site_arguments import list_hosted_arguments, prepare_check
 from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.errors import UsageError
 from anabranch.experiments.output import write_html_report
-from anabranch.hosted.finals import find_final, share_earlier_finals
 from anabranch.hosted.site import HostedSite, note_checkpoint, process
+from anabranch.job.final_exchange import find_final, share_earlier_finals
 from anabranch.migrations.options import upgrade_script
 from anabranch.simulation.auto_split import is_auto_parallel, make_planned_arguments, resolve_auto_for_training
 from anabranch.simulation.split_search import broadcast_plan, get_plan_options

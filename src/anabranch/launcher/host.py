@@ -88,8 +88,8 @@ class HostOptions(SiteOptions):
     start_sites: int | None = plain_option("N")
     """Number of sites for which the job waits at its start. Default: 1, so that training begins at once."""
     internet: bool | None = None
-    """Let the token work from any network, without a forwarded port. The machines meet at a public relay of iroh's
-    makers, which sees their addresses, but no content. The job remembers it."""
+    """Let the token work from any network, without a forwarded port. The job remembers it.
+    The machines meet at a public relay of iroh's makers, which sees their addresses, but no content."""
     relay: str | None = plain_option("URL")
     """Like --internet, with your own relay of iroh. The job remembers it."""
     address: str | None = plain_option("HOST:PORT")

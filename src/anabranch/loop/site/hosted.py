@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 from torch import nn
 
 from anabranch.errors import JobFinished, UsageError
-from anabranch.hosted.finals import find_final, find_site_relay, share_earlier_finals
 from anabranch.hosted.site import HostedSite, process
+from anabranch.job.final_exchange import find_final, find_site_relay, share_earlier_finals
 from anabranch.loop.arguments import TRAINING_NUMBER, Resolved, SiteOptions, StrategyRequest, format_strategy
 from anabranch.loop.handle import Spread, list_abandoned, watch_hosted_loop
 from anabranch.loop.saving.old_outputs import choose_out

@@ -6,9 +6,9 @@ from functools import partial
 from pathlib import Path
 
 from anabranch.errors import StorageError
-from anabranch.hosted.finals import share_final
 from anabranch.hosted.interrupts import delay_interrupts
 from anabranch.hosted.site import HostedSite, note_saved, process
+from anabranch.job.final_exchange import share_final
 from anabranch.loop.handle import Spread, call_at_end, end_with_result, get_progress
 from anabranch.loop.progress import LoopProgress
 from anabranch.loop.site.finals import Final

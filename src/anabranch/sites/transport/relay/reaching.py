@@ -62,6 +62,7 @@ async def _race(relays: list[Relay]) -> str:
     token = relays[0].token
     if token.hosts and token.tunnel:
         tasks.append(asyncio.create_task(_probe_tunnel(token, [*tasks])))
+    obstacle = ""
     failures = list[DialError]()
     try:
         for task in asyncio.as_completed(tasks):
@@ -69,6 +70,8 @@ async def _race(relays: list[Relay]) -> str:
                 return str(await task)
             except DialError as error:
                 failures.append(error)
+            except UsageError as error:  # There is no tunnel, but another address may still answer.
+                obstacle = str(error)
     finally:
         for each in tasks:
             each.cancel()
@@ -88,7 +91,9 @@ async def _race(relays: list[Relay]) -> str:
         if tunnel.state.has_relay is not True:
             remedy = describe_lost_relay(tunnel.state.relay)
         causes = {}  # Those of other machines at the same private addresses would mislead.
-    if "certificate" in causes:
+    if obstacle:
+        remedy = obstacle
+    elif "certificate" in causes:
         remedy = f"Another coordinator answers there, so ask for the token of the present job. Otherwise: {remedy}"
     elif "proxy" in causes:
         remedy = f"A proxy is in the way: {causes['proxy']}. {causes['proxy'].remedy}"

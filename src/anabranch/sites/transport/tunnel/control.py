@@ -44,7 +44,7 @@ class Tunnel:
     def __init__(self, settings: TunnelSettings) -> None:
         check_iroh()
         self._on_path: Callable[[str], None] = lambda _: None
-        self._is_closed = False
+        self._closed = threading.Event()
         self.state = self._start(settings)
         if self.state.error:
             self.close()
@@ -70,7 +70,7 @@ class Tunnel:
 
     def close(self) -> None:
         """End the process."""
-        self._is_closed = True
+        self._closed.set()
         assert self._process.stdin is not None
         with suppress(OSError):
             self._process.stdin.close()
@@ -94,13 +94,12 @@ class Tunnel:
 
     def _follow(self) -> None:
         known = ""
-        while not self._is_closed:
+        while not self._closed.is_set():
             state = self._read()
-            while state.error and not self._is_closed:
-                time.sleep(_RESTART_SECONDS)
+            while state.error and not self._closed.wait(_RESTART_SECONDS):
                 with self._process:  # That closes its pipes.
                     self._process.kill()
-                state = state if self._is_closed else self._start(self._settings)
+                state = self._start(self._settings)
             self.state = state
             if self.path not in ("", known):
                 known = self.path

@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Coroutine
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -36,7 +36,7 @@ _ADDRESS_FILE = "ANABRANCH_TEST_PUBLIC_ADDRESS"
 
 def replace_slow_copy() -> None:
     """Let the binding copy bytes with `memmove`, if it still has its loop in Python, which takes 160 s for a GB."""
-    builder = getattr(iroh.iroh_ffi, "_UniffiRustBufferBuilder", None)  # type: ignore[attr-defined]
+    builder = getattr(iroh.iroh_ffi, "_UniffiRustBufferBuilder", None)
 
     def write(self: Any, value: bytes) -> None:
         with self._reserve(len(value)):
@@ -68,7 +68,8 @@ class _Peer:
 
     async def splice(self, stream: iroh.BiStream, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Copy between `stream` and a TCP connection until either ends."""
-        sending, receiving = stream.send(), stream.recv()
+        sending = stream.send()
+        receiving = stream.recv()
 
         async def send() -> None:
             while block := await reader.read(_BLOCK_BYTES):
@@ -116,13 +117,12 @@ class _End:
             self._state.port = server.sockets[0].getsockname()[1]
         if path := os.environ.get(_ADDRESS_FILE):
             self._spawn(self._follow_address(Path(path)))
-        reported = ""
+        reported = None
         while True:
             self._forget_peers()
             self._state.paths = {x.key.hex(): path for x in self._peers if (path := x.find_path())}
-            if (line := json.dumps(asdict(self._state))) != reported:
-                os.write(sys.stdout.fileno(), f"{line}\n".encode())
-                reported = line
+            if self._state != reported:
+                _report(reported := replace(self._state))
             await asyncio.sleep(_TICK_SECONDS)
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
@@ -203,6 +203,11 @@ class _End:
             return self._peers[0]
 
 
+def _report(state: State) -> None:
+    sys.stdout.write(f"{json.dumps(asdict(state))}\n")
+    sys.stdout.flush()
+
+
 async def _bind(mode: iroh.RelayMode, secret: str = "") -> iroh.Endpoint:
     # Any other preset would publish the endpoint in the name service of iroh's makers.
     options = iroh.EndpointOptions(
@@ -231,7 +236,7 @@ async def _choose_public_relay() -> str:
 
 
 async def _run(settings: TunnelSettings) -> None:
-    input_ends = asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
+    input_ends: asyncio.Task[Any] = asyncio.create_task(asyncio.to_thread(sys.stdin.read))
     relay = settings.relay or await _choose_public_relay()
     endpoint = await _bind(iroh.RelayMode.custom_from_urls([relay]), settings.secret)
     serving = asyncio.create_task(_End(settings, endpoint, relay).run())
@@ -251,7 +256,7 @@ def main() -> None:
         asyncio.new_event_loop().run_until_complete(_run(TunnelSettings(**json.loads(sys.stdin.readline()))))
     except Exception as error:
         cause = error.message() if isinstance(error, iroh.IrohError) else str(error)
-        os.write(sys.stdout.fileno(), f"{json.dumps(asdict(State(error=cause or type(error).__name__)))}\n".encode())
+        _report(State(error=cause or type(error).__name__))
     finally:
         os._exit(0)  # iroh's threads would call into an interpreter that is shutting down.
 
