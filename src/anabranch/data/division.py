@@ -551,7 +551,7 @@ def _hold_out_test(splitter: Splitter, parts: RawSplits, fraction: float, candid
         )
     # Every copy of the data then has one order. A large file keeps its own, so that it is read front to back.
     is_large = train.mapped and train.features.nbytes > _MAX_REORDERED_BYTES
-    return splitter.hold_out("test", fraction, plan.seed, None if is_large else np.argsort(candidates.numbers))
+    return splitter.hold_out("test", fraction, plan.seed, None if is_large else candidates.order)
 
 
 def _check_parts(parts: RawSplits, classes: int, name: str) -> None:

@@ -267,6 +267,8 @@ def check_finite(x: Tensor, rows: Tensor | None, data_name: str) -> None:
     # Work in chunks, because isfinite allocates a temporary of the size of its argument.
     for start in range(0, len(x), CHUNK_ROWS):
         chunk = x[start : start + CHUNK_ROWS]
+        if chunk.sum().isfinite():  # many times faster than a test of each value
+            continue
         finite = torch.isfinite(chunk)
         if not bool(finite.all()):
             first = int((~finite).any(1).nonzero()[0, 0])

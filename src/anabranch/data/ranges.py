@@ -118,5 +118,5 @@ def iter_feature_chunks(train: Examples) -> Iterator[Tensor]:
         return
     for start in range(0, len(train), CHUNK_ROWS):
         part = slice(start, start + CHUNK_ROWS)
-        chunk = train.features[part] if train.rows is None else train.features[train.rows[part]]
+        chunk = train.features[part] if train.rows is None else train.features.index_select(0, train.rows[part])
         yield chunk.byte() if chunk.dtype == torch.bool else chunk

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from anabranch.data.holdout.hashing import find_first_equal
 from anabranch.data.holdout.plan import Cut
 from anabranch.data.holdout.ranking import Ranking
 from anabranch.data.tensors import Array
@@ -38,36 +39,41 @@ def _apply(cut: Cut, ranking: Ranking) -> Array:
 
 def _complete(cut: Cut, ranking: Ranking, count: int) -> Cut:
     """Return `cut` with limits for the classes that only these examples have."""
-    present = np.flatnonzero(np.bincount(ranking.classes)).tolist()
-    limits = [*cut.limits, *[None] * (present[-1] + 1 - len(cut.limits))]
-    if missing := [index for index in present if limits[index] is None]:
-        own = _find_cut(ranking, count, cut.fraction).limits
+    classes = np.flatnonzero(np.bincount(ranking.classes)).tolist()
+    limits = [*cut.limits, *[None] * (classes[-1] + 1 - len(cut.limits))]
+    if missing := [index for index in classes if limits[index] is None]:
+        local_limits = _find_cut(ranking, count, cut.fraction).limits
         for index in missing:
-            limits[index] = own[index]
+            limits[index] = local_limits[index]
     return replace(cut, limits=tuple(limits))
 
 
 def _find_cut(ranking: Ranking, count: int, fraction: float) -> Cut:
     # A unit is a set of examples that stay together. The arrays below have one entry for each, in the order of keys.
-    keys, first, inverse, sizes = np.unique(ranking.keys, return_index=True, return_inverse=True, return_counts=True)
-    classes, is_unseen = ranking.classes[first], np.bincount(inverse, ranking.is_learned) == 0
+    first_equal = find_first_equal(ranking.keys)
+    sizes = np.bincount(first_equal)
+    first = np.flatnonzero(sizes)
+    first = first[np.argsort(ranking.keys[first])]
+    keys, classes, sizes = ranking.keys[first], ranking.classes[first], sizes[first]
+    is_unseen = (np.bincount(first_equal, ranking.is_learned) == 0)[first]
     totals = np.bincount(ranking.classes)
     quotas = _divide(count, totals)
     # A huge unit, such as all blank pictures, would otherwise make up the whole set or end it early.
     is_eligible = is_unseen & ((sizes <= 2 * count) | ranking.is_by_time)
     eligible = np.flatnonzero(is_eligible)
-    by_class = np.split(eligible[np.argsort(classes[eligible], kind="stable")], _count(classes[eligible], totals))
-    limits, owed = np.full(len(totals), -1), 0
+    narrow = classes[eligible].astype(np.min_scalar_type(len(totals)))  # NumPy sorts small types in linear time.
+    by_class = np.split(eligible[np.argsort(narrow, kind="stable")], _count(narrow, totals))
+    limits, remainder = np.full(len(totals), -1), 0
     for index, units in enumerate(by_class):
         if not len(units):
             continue
-        ends, wanted = sizes[units].cumsum(), quotas[index] + owed
+        ends, wanted = sizes[units].cumsum(), quotas[index] + remainder
         taken = np.count_nonzero(ends - sizes[units] / 2 <= wanted)
         if taken and ends[taken - 1] == totals[index] > quotas[index]:  # The class needs a unit to train on.
             taken -= 1
         limits[index] = keys[units[taken - 1]] if taken else -1
         # The next class makes up for the rounding to whole units, but not for a lack of examples.
-        owed = int(min(wanted - (ends[taken - 1] if taken else 0), sizes[units].max() // 2))
+        remainder = int(min(wanted - (ends[taken - 1] if taken else 0), sizes[units].max() // 2))
     if (limits < 0).all() and is_unseen.any() and len(keys) > 1:
         unit = np.flatnonzero(is_unseen)[0 if ranking.is_by_time else sizes[is_unseen].argmin()]
         limits[classes[unit]], is_eligible = keys[unit], np.arange(len(keys)) == unit

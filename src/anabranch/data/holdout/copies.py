@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from anabranch.data.holdout.hashing import hash_rows, mix, to_words
+from anabranch.data.holdout.hashing import find_first_equal, find_repeated, hash_rows, mix, to_words
 from anabranch.data.tensors import Array
 from anabranch.utils.status import with_progress
 
@@ -50,9 +50,10 @@ def number_examples(hashes: Array, labels: Array) -> Array:
     Equal examples are counted in their order, so adding examples keeps the numbers of the others.
     """
     pairs = mix(hashes ^ mix(labels))
-    order = np.argsort(pairs, kind="stable")
-    ordered, occurrences = pairs[order], np.empty(len(pairs), np.int64)
-    occurrences[order] = np.arange(len(pairs)) - np.searchsorted(ordered, ordered)
+    repeated = find_repeated(pairs)
+    order = repeated[np.argsort(pairs[repeated], kind="stable")]
+    ordered, occurrences = pairs[order], np.zeros(len(pairs), np.int64)
+    occurrences[order] = np.arange(len(order)) - np.searchsorted(ordered, ordered)
     return mix(pairs ^ mix(occurrences))
 
 
@@ -62,17 +63,18 @@ def find_common_rows(features: Features, numbers: Array, asked: Array | None = N
     Only repeated rows are examined, or else those in the mask `asked`. `numbers` come from `number_examples`.
     `population` is the number of rows that they might equal, if those are other ones.
     """
-    _, first, inverse, counts = np.unique(features.hashes, return_index=True, return_inverse=True, return_counts=True)
-    patterns = np.flatnonzero(counts > 1) if asked is None else np.unique(inverse[asked])
-    is_common = np.zeros(len(counts), bool)
-    if len(counts) == 1 or len(counts) <= min(_MAX_PATTERNS, len(numbers) / _MIN_REPEATS):
+    first = find_first_equal(features.hashes)
+    counts = np.bincount(first)
+    patterns = np.flatnonzero(counts > 1) if asked is None else np.unique(first[asked])
+    is_common, distinct = np.zeros(len(counts), bool), np.count_nonzero(counts)
+    if distinct == 1 or distinct <= min(_MAX_PATTERNS, len(numbers) / _MIN_REPEATS):
         is_common[patterns] = True
     elif len(patterns):
         size = min(len(numbers), max(_MIN_SAMPLE, min(_MAX_SAMPLE, _BLOCK_VALUES // features.width)))
         sample = np.sort(np.argpartition(numbers, size - 1)[:size])
-        sampled_copies = np.bincount(inverse[sample], minlength=len(counts))[patterns]
-        is_common[patterns] = _are_likely(features, sample, first[patterns], sampled_copies, population or len(numbers))
-    return np.asarray(is_common[inverse])
+        sampled_copies = np.bincount(first[sample], minlength=len(counts))[patterns]
+        is_common[patterns] = _are_likely(features, sample, patterns, sampled_copies, population or len(numbers))
+    return np.asarray(is_common[first])
 
 
 def find_learned(features: Features, learned: Array) -> Array:

@@ -53,6 +53,32 @@ def hash_rows(x: Any) -> Array:
     return mix(words @ _get_factors(words.shape[1]))
 
 
+def find_repeated(hashes: Array) -> Array:
+    """Return the ascending indices of the `hashes` that occur more than once.
+
+    Sorting values is many times faster than sorting indices, and most data have few copies.
+    """
+    ordered = np.sort(hashes)
+    repeated = ordered[1:][ordered[1:] == ordered[:-1]]
+    if not len(repeated):
+        return np.empty(0, np.int64)
+    return np.flatnonzero(repeated.take(np.searchsorted(repeated, hashes), mode="clip") == hashes)
+
+
+def find_first_equal(hashes: Array) -> Array:
+    """Return the index at which each of the `hashes` first occurs."""
+    first_equal, rows = np.arange(len(hashes)), find_repeated(hashes)
+    _, first, inverse = np.unique(hashes[rows], return_index=True, return_inverse=True)
+    first_equal[rows] = rows[first][inverse]
+    return first_equal
+
+
+def unite(*hashes: Array) -> Array:
+    """Return the sorted union of arrays of `hashes`, much faster than `np.union1d` does."""
+    ordered = np.sort(np.concatenate(hashes, axis=None))
+    return np.asarray(ordered[np.diff(ordered, prepend=-1) != 0])
+
+
 @lru_cache(maxsize=4)
 def _get_factors(width: int) -> Array:
     return mix(np.arange(width, dtype=np.int64)).view(np.uint64) * np.uint64(2) + np.uint64(1)

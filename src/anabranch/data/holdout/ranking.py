@@ -8,7 +8,7 @@ import numpy as np
 
 from anabranch.data.holdout.columns import SideColumn, has_repeated_ids, identifies_groups, is_in_order
 from anabranch.data.holdout.copies import Features, find_common_rows, number_examples, split_into_blocks
-from anabranch.data.holdout.hashing import hash_rows, mix
+from anabranch.data.holdout.hashing import find_first_equal, find_repeated, hash_rows, mix, unite
 from anabranch.data.holdout.plan import LAST_KEY, HoldoutPlan
 from anabranch.data.tensors import Array
 
@@ -49,7 +49,7 @@ class Ranking:
 
     def list_learned(self) -> Array | None:
         """Return the hashes of all that a model has learned once it is trained on these examples, if they are known."""
-        return None if self.hashes is None else np.union1d(self.hashes, self.other_hashes)
+        return None if self.hashes is None else unite(self.hashes, self.other_hashes)
 
 
 @dataclass(frozen=True, eq=False)
@@ -82,6 +82,11 @@ class Candidates:
             return number_examples(hashes, self.labels.astype(np.int64))
         blocks = split_into_blocks(np.arange(len(hashes)), max(1, self.labels[0].size))  # A target may be a picture.
         return number_examples(hashes, np.concatenate([hash_rows(self.labels[rows]) for rows in blocks]))
+
+    @cached_property
+    def order(self) -> Array:
+        """The indices of the examples in the order of their `numbers`, which is random."""
+        return np.argsort(self.numbers)
 
     @cached_property
     def identities(self) -> Array:
@@ -125,8 +130,8 @@ def _find_group_column(candidates: Candidates, excluded: Collection[str]) -> str
     titles = [*candidates.titles, *(column.title for column in side_columns)]
     if labels is None or not titles:
         return ""
-    order = np.argsort(candidates.numbers)
-    distinct = order[np.sort(np.unique(candidates.identities[order], return_index=True)[1])]
+    order = candidates.order
+    distinct = order[find_first_equal(candidates.identities[order]) == np.arange(len(order))]
     for title, has_id_name in zip(titles, _find_id_names(titles), strict=True):
         if has_id_name and title not in excluded and has_repeated_ids(candidates.read_column(title)[distinct]):
             return title
@@ -162,9 +167,10 @@ def rank_examples(candidates: Candidates, plan: HoldoutPlan) -> Ranking:
     if plan.rule == "time":
         keys = _rank_by_time(candidates.read_column(plan.column), identities)
     elif candidates.has_classes and candidates.labels is not None and candidates.labels.max() < _MAX_CLASSES:
-        order = np.argsort(numbers)  # Examples that stay together count for the class of one of them.
-        _, first, inverse = np.unique(keys[order], return_index=True, return_inverse=True)
-        classes[order] = candidates.labels[order[first]][inverse]
+        rows = find_repeated(keys)  # Examples that stay together count for the class of one of them.
+        rows = rows[np.argsort(numbers[rows])]
+        classes[:] = candidates.labels
+        classes[rows] = classes[rows[find_first_equal(keys[rows])]]
     ranking = Ranking(keys, classes, np.zeros(len(keys), bool), hashes, is_by_time=plan.rule == "time")
     if plan.learned is None:
         return ranking
