@@ -60,8 +60,8 @@ UNREACHED = {
     ("load", "augment"): "data/augmentation/",
     ("load", "batch_size"): "data/",  # the sharding and the loaders of training
     ("load", "partition"): "data/sharding",
-    ("load", "patience"): "data/division",  # `with_validation_split`
-    ("load", "keep"): ("data/division", "data/tables/extraction"),  # and the columns that `predict` keeps
+    ("load", "patience"): "data/holdout/sets",  # `with_validation_split`
+    ("load", "keep"): ("data/holdout/sets", "data/tables/extraction"),  # and the columns that `predict` keeps
     ("load", "units"): "data/dataset",  # `check_unit_interval`
 }
 """Options in messages that an entry point cannot print, although it uses other parts of their modules."""

@@ -13,10 +13,13 @@ from torch.utils.data import Subset
 import anabranch
 from anabranch.api.selection import load_run_split
 from anabranch.cli.main import main
-from anabranch.data import as_dataset, from_torch, with_validation_split
+from anabranch.comm import SimulatedWorld
+from anabranch.data import Dataset, Examples, as_dataset, from_torch, with_validation_split
 from anabranch.data.adoption import parse_shared_preparation
 from anabranch.data.holdout.hashing import hash_rows
-from anabranch.errors import UsageError
+from anabranch.data.holdout.plan import HoldoutPlan
+from anabranch.errors import CheckpointError, UsageError
+from anabranch.training.inputs.partitions import PartitionPool, with_partition_info
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.notices import Notice
 
@@ -161,7 +164,7 @@ def test_init_from_avoids_what_a_run_with_random_rows_has_learned(has_hashes, tm
     table, units = draw("copies", 0)
     anabranch.fit("mlp", save(table[:150], tmp_path / "a.npz"), holdout="random", out=tmp_path / "a", **QUICK)
     if not has_hashes:  # as in release 0.8
-        (tmp_path / "a/learned.npy").unlink()
+        (tmp_path / "a/learned.npz").unlink()
         record = json.loads((tmp_path / "a/data.json").read_text())
         del record["holdout"]
         (tmp_path / "a/data.json").write_text(json.dumps(record | {"format": 11}))
@@ -187,3 +190,97 @@ def test_run_with_random_rows_resumes_on_a_dataset_that_is_now_split_otherwise(k
     first = anabranch.fit("mlp", old, holdout="random", epochs=1, **options)
     second = anabranch.fit("mlp", from_torch(torch.utils.data.TensorDataset(x, y)), epochs=2, resume=True, **options)
     assert [each.summary["tasks"][0]["epochs"] for each in (first, second)] == [1, 2]
+
+
+def test_hashes_of_a_later_release_are_refused(tmp_path):
+    data = draw_arrays(60)
+    anabranch.fit("mlp", data, out=tmp_path, **QUICK)
+    np.savez(tmp_path / "learned.npz", format=2)
+    with pytest.raises(CheckpointError, match="has format 2"):
+        anabranch.fit("mlp", data, init_from=tmp_path, **QUICK)
+
+
+@pytest.mark.parametrize("kind", ["total", "extreme targets", "weight"])
+def test_measurement_names_groups_only_if_it_gives_away_the_target(kind):
+    rng = np.random.default_rng(0)
+    if kind == "total":  # A few rates of tips make most totals unique to one tip.
+        fare = rng.integers(10, 90, 2000) / 2
+        y = (fare * rng.choice([0, 0.15, 0.2, 0.25], 2000)).round(2)
+        column = (fare + y).round(2)
+    elif kind == "extreme targets":
+        column, y = rng.lognormal(size=600).round(2), rng.normal(size=600)
+        column[:3], y[:3] = np.nan, 1e4
+    else:
+        weights = rng.normal(70, 10, 100)
+        column, y = np.repeat([weights, weights + rng.normal(0, 20, 100)], 4, axis=1)
+    table = pd.DataFrame({"a": column, "b": rng.normal(size=len(y)), "y": y})
+    plan = as_dataset(table, labels="y", problem="regression", log_target="no")[0].preparation.holdout
+    assert plan.rule == ("groups" if kind == "weight" else "hash")
+
+
+def draw_arrays(count):
+    return np.random.default_rng(0).normal(size=(count, 4)).astype(np.float32), np.arange(count) % 2
+
+
+def list_firsts(examples):
+    return set(examples.take(torch.arange(len(examples))).x[:, 0].tolist())
+
+
+def load_partitions(rows, **options):
+    x, y = draw_arrays(400)
+
+    def load(comm):
+        data = x[rows[comm.rank]], y[rows[comm.rank]]
+        return with_partition_info(as_dataset(data, pool=PartitionPool(comm), own_module=True, **options)[0], comm)
+
+    return SimulatedWorld(2).run(load)
+
+
+def test_no_rank_trains_on_a_copy_of_a_test_example():
+    x, y = draw_arrays(400)
+    for each in load_partitions([slice(100), slice(100, 200)], test=(x[80:250], y[80:250])):
+        assert list_firsts(each.test) == set(x[200:250, 0].tolist())
+    first, second = load_partitions([slice(300), slice(200, 260)])
+    assert len(first.test) > 50
+    assert not list_firsts(first.test) & (list_firsts(first.train) | list_firsts(second.train))
+
+
+@pytest.mark.parametrize("holdout", ["auto", "random"])
+def test_partitions_are_not_tested_on_what_was_learned_even_in_a_resume(holdout):
+    earlier = load_partitions([slice(100), slice(100, 200)], test_fraction=0)[0]
+    source, rows = HoldoutPlan("auto", 0, learned=earlier.ranking.list_learned()), [slice(200), slice(200, 400)]
+    later = load_partitions(rows, source=source, holdout=holdout)[0]
+    assert len(later.test) == 40
+    assert list_firsts(later.test) < set(draw_arrays(400)[0][200:, 0].tolist())
+    assert load_partitions(rows, shared=later.preparation, holdout=holdout)[0].fingerprint == later.fingerprint
+    with pytest.raises(UsageError, match="has learned all"):
+        load_partitions([slice(50), slice(50, 200)], source=source, holdout=holdout)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_constructed_dataset_is_not_tested_on_what_was_learned(dtype, tmp_path):
+    x, y = map(torch.from_numpy, draw_arrays(100))
+
+    def construct(train, test):
+        return Dataset("mine", *(Examples(x[rows].to(dtype), y[rows]) for rows in (train, test)), classes=2)
+
+    with pytest.warns(Notice, match="10 of the 30 test examples are copies"):
+        anabranch.fit("mlp", construct(slice(40), slice(30, 60)), out=tmp_path / "a", **QUICK)
+    later, options = construct(slice(60, 100), slice(25, 65)), {"out": tmp_path / "b", "progress": False}
+    anabranch.fit("mlp", later, init_from=tmp_path / "a", epochs=1, **options)
+    anabranch.fit("mlp", later, resume=True, epochs=2, **options)
+    assert RunDirectory(tmp_path / "b").read_data_record().fingerprint.test_examples == 20
+
+
+@pytest.mark.parametrize("is_random", [False, True])
+def test_copies_of_collated_items_stay_together_unless_they_vary(is_random):
+    rng = np.random.default_rng(0)
+    items = [(torch.from_numpy(rng.normal(size=2 + index % 7)), index % 2) for index in range(50)] * 3
+
+    def collate(batch):
+        x = torch.nn.utils.rnn.pad_sequence([x for x, _ in batch], batch_first=True)
+        return x + torch.rand(()) if is_random else x, torch.tensor([y for _, y in batch])
+
+    dataset = as_dataset(items, collate_fn=collate, own_module=True, reload_each_epoch=True)[0]
+    assert bool(set(list_rows(dataset.train) % 50) & set(list_rows(dataset.test) % 50)) == is_random
+    assert ("Copies cannot be recognized" in dataset.preparation.file_roles[-1]) == is_random

@@ -116,6 +116,7 @@ def test_cluster_page_lists_every_builtin_cluster() -> None:
     ("file", "newest"),
     [
         ("`data.json`", "data.preparation:FORMAT"),
+        ("`learned.npz`", "training.inputs.learned:FORMAT"),
         ("checkpoint", "training.checkpoint.format:FORMAT"),
         ("estimator", "estimators.persistence:FORMAT"),
         ("`Spread.state_dict`", "loop.saving.state:STATE_FORMAT"),

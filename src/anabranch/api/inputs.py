@@ -51,9 +51,9 @@ from anabranch.training.inputs.data import (
     with_validation,
 )
 from anabranch.training.inputs.partitions import (
+    PartitionPool,
     check_one_worker_per_process,
     check_partitioned,
-    pool_partitions,
     with_partition_info,
 )
 from anabranch.training.inputs.text_data import check_text_inputs, load_text_data
@@ -247,7 +247,7 @@ class FitInputs:
             own_module=self.module is not None and not isinstance(self.model, DBN),
             reload_each_epoch=not self.cache,
             length=self._compute_epoch_length(config, 1 if comm else config.parallel.batches_per_step),
-            pool=None if comm is None else partial(pool_partitions, comm),
+            pool=None if comm is None else PartitionPool(comm),
             dtype=config.training.feature_dtype,
             as_pictures=partial(self._needs_scaling, batch_size),
             find_ids=self._make_id_finder(config, comm),
@@ -275,12 +275,12 @@ class FitInputs:
         if record is None:
             return self.data
         matches = partial(is_run_data, config, record)
-        found = None if matches(self.data) else find_stored_reading(load, record, matches)
-        holdout = found[0]["holdout"] if found else "auto"
+        reading = None if matches(self.data) else find_stored_reading(load, record, matches)
+        holdout = reading[0]["holdout"] if reading else "auto"
         if self.data_note:
-            dataset = found[1] if found else self.data
+            dataset = reading[1] if reading else self.data
         else:
-            dataset = load(source=read_source_plan(config), **({"holdout": holdout} if found else {}))
+            dataset = load(source=read_source_plan(config), **({"holdout": holdout} if reading else {}))
         advice = "" if holdout == "auto" else f" For the run's own, pass holdout={holdout!r} to load."
         if dataset.fingerprint != self.data.fingerprint:
             notice(

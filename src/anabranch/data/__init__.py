@@ -11,16 +11,13 @@ from anabranch._exports import export_lazily
 
 if TYPE_CHECKING:
     from anabranch.data.dataset import Dataset, check_unit_interval
-    from anabranch.data.division import (
-        DataSplits,
-        with_validation_split,
-    )
     from anabranch.data.examples import Examples, in_memory
     from anabranch.data.fingerprint import (
         Fingerprint,
         compute_fingerprint,
     )
     from anabranch.data.formats.catalogue import FORMATS
+    from anabranch.data.holdout.sets import with_validation_split
     from anabranch.data.preparation import (
         DataRecord,
         Preparation,
@@ -37,6 +34,7 @@ if TYPE_CHECKING:
         steps_per_epoch,
     )
     from anabranch.data.sources import SOURCES, load, load_unscaled
+    from anabranch.data.splits import DataSplits
     from anabranch.migrations.config import CURRENT_RULES, Rules
 
 __all__ = [
@@ -74,14 +72,15 @@ export_lazily(
     __name__,
     {
         "data.dataset": "Dataset check_unit_interval",
-        "data.division": "DataSplits with_validation_split",
         "data.examples": "Examples in_memory",
         "data.formats.catalogue": "FORMATS",
+        "data.holdout.sets": "with_validation_split",
         "data.preparation": "DataRecord Preparation",
         "data.program.in_memory": "Source as_dataset",
         "data.program.loader": "from_torch",
         "data.scaling": "Scale Scaling fit",
         "data.sharding": "check_sharding epoch_batches shard shard_length smallest_batch steps_per_epoch",
+        "data.splits": "DataSplits",
         "data.fingerprint": "Fingerprint compute_fingerprint",
         "data.sources": "SOURCES load load_unscaled",
         "migrations.config": "CURRENT_RULES Rules",

@@ -1,161 +1,52 @@
-"""Construction of a `Dataset` from raw examples by checking, splitting, encoding and scaling them."""
+"""Construction of a `Dataset` from raw examples by checking, encoding and scaling them. `holdout` splits them."""
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from typing import Literal, get_args
+from typing import Literal, Protocol, get_args
 
-import numpy as np
 import torch
 
 from anabranch.data.adoption import check_width, renumber_classes, warn_of_other_units
 from anabranch.data.appearance import Appearance
-from anabranch.data.config import DataConfig, Holdout
+from anabranch.data.config import DataConfig
 from anabranch.data.dataset import Dataset, check_split
-from anabranch.data.examples import Examples, IdType, join_features
-from anabranch.data.holdout.columns import SideColumn
-from anabranch.data.holdout.plan import HoldoutPlan
-from anabranch.data.holdout.ranking import Candidates, Ranking
-from anabranch.data.holdout.reading import read_features
-from anabranch.data.holdout.splitter import (
-    Splitter,
-    count_held_out,
-    draw_order,
-    draw_sample,
-    is_positional,
-    select_examples,
-)
+from anabranch.data.examples import Examples, IdType
+from anabranch.data.holdout.sets import hold_out
 from anabranch.data.labels import check_classes, check_plausible_classes, describe_classes, integer_class_names
 from anabranch.data.lazy.lazy_dataset import LazyExamples
-from anabranch.data.lazy.torch_datasets import ItemSource
 from anabranch.data.preparation import NO_TEST_SET, Preparation
-from anabranch.data.ranges import Kind, has_far_tails
+from anabranch.data.ranges import has_far_tails
 from anabranch.data.scaling import Scale, Scaling, affine, check_unscaled, fit, fit_two_values, keep_ids, raise_contrast
+from anabranch.data.splits import DataSplits, RawSplits
 from anabranch.data.tables.column_fitting import FitOptions, fit_encoding, fit_typed_encoding
 from anabranch.data.tables.column_summary import describe_encoding, describe_scaling
 from anabranch.data.tables.columns import encoded_width, is_typed
-from anabranch.data.tables.encoding import CategoryNames, Encoding, code_examples, encode_examples
-from anabranch.data.tables.schema import TableSchema
+from anabranch.data.tables.encoding import Encoding, code_examples, encode_examples
 from anabranch.data.targets import LogScaling, estimate_errors, fit_target_scaling
-from anabranch.data.tensors import ImageShape
+from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag, spell_options, unknown_name
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice, skip_repeated_notices
 
 _MAX_DENSE_VALUES = 1 << 24  # A table with more inputs in all rows together keeps its categories as codes.
-_MAX_REORDERED_BYTES = 256 << 20
 _MIN_CHECKED_ROWS, _CLEAR_GAIN = 50, 0.8
 
 
-@dataclass(frozen=True, eq=False)
-class DataSplits:
-    """The training, test and validation sets of a dataset, with encoded but still unscaled features.
+class Pool(Protocol):
+    """The collective operations with which a rank prepares its partition of the data."""
 
-    Only the encoding of a table with column types, as a trained model stores it, also scales the features.
+    def merge(self, splits: DataSplits, scale: Scale) -> tuple[DataSplits, Scaling]:
+        """Make this rank's `splits` consistent with those of the others, and fit one scaling to all partitions.
 
-    Attributes:
-        name: Name of the dataset.
-        train: Training examples, which are all examples if nothing was held out.
-        test: Test examples. None if the source has no test set and none was held out.
-        validation: Validation examples. None if none were held out.
-        classes: Number of classes. 0 for unlabeled data.
-        image_shape: (height, width) in pixels if each row is an image.
-        class_names: Name of each class in the source.
-        kind: Kind of data, from which `fit` chooses the scaling.
-        notes: Messages about unused content and about decisions made for the user.
-        shape: Shape of one example if it is an image.
-        columns: Names of the features, if they have names.
-        label_column: Name of the label column, if it has one.
-        encoding: Encoding that was applied to categorical and missing values.
-        targets: Scaling that was applied to the regression targets.
-        table: Column types, if the data are a table that has them.
-        pooled: Unencoded training examples from the partitions of all ranks, to which a typed encoding is fitted.
-        unlabeled: Rows without a label, on which a DBN is pretrained too.
-        holdout: Rule and cuts by which examples were held out.
-        ranking: Order in which more of the training examples would be held out.
-        holdout_lines: Lines that name that rule.
-    """
-
-    name: str
-    train: Examples
-    test: Examples | None
-    validation: Examples | None
-    classes: int
-    image_shape: ImageShape
-    class_names: tuple[str, ...] = ()
-    kind: Kind = "given"
-    notes: tuple[str, ...] = ()
-    shape: tuple[int, ...] | None = None
-    columns: tuple[str, ...] = ()
-    label_column: str = ""
-    encoding: Encoding = ()
-    targets: Scaling | None = None
-    table: TableSchema | None = None
-    pooled: Examples | None = None
-    unlabeled: Examples | None = None
-    holdout: HoldoutPlan | None = None
-    ranking: Ranking | None = None
-    holdout_lines: tuple[str, ...] = ()
-
-    @property
-    def fitted(self) -> Examples:
-        """The examples to which the features' preprocessing is fitted: the training set and any unlabeled rows."""
-        return join_features(self.train, self.unlabeled)
-
-    def map_splits(self, change: Callable[[Examples], Examples]) -> "DataSplits":
-        """Return a copy with `change` applied to the training, test, validation and unlabeled examples."""
-        test, validation, unlabeled = (part and change(part) for part in (self.test, self.validation, self.unlabeled))
-        return replace(self, train=change(self.train), test=test, validation=validation, unlabeled=unlabeled)
-
-    def with_targets(self, scaling: Scaling) -> "DataSplits":
-        """Return a copy of the splits with their regression targets rescaled by `scaling`.
-
-        `scaling` replaces their current scaling.
+        For a table with column types, which is not yet encoded, set `DataSplits.pooled` instead of fitting a scaling.
         """
+        ...
 
-        def scaled(part: Examples) -> Examples:
-            if part.labels is None:
-                return part
-            original = self.targets.restore_targets(part.labels) if self.targets else part.labels
-            return replace(part, labels=scaling.transform(original))
+    def gather(self, values: Array) -> Array:
+        """Return the concatenated `values` of all ranks."""
+        ...
 
-        return replace(self.map_splits(scaled), targets=scaling)
-
-
-@dataclass(frozen=True, eq=False)
-class RawSplits(DataSplits):
-    """The training and test examples as read from their source, before any preprocessing.
-
-    They carry the source metadata that `assemble` needs.
-
-    Before `split_and_encode`, the examples are not validated, `classes` is 0 and `class_names` may be empty.
-
-    Attributes:
-        narrowed: Whether integers of a wider type were converted to bytes.
-        categories: Categories of the text columns; None if there are neither text columns nor missing values.
-        is_regression: Whether the labels are regression targets [n, outputs] that `split_and_encode` must scale.
-        stored_dtype: Dtype of the features in their source, if `parts.normalize_dtypes` may have changed it.
-        unlabeled_rows: Number of rows at the end of `train` whose labels are only placeholders.
-        is_table: Whether the rules of stored runs for tables apply. See `migrations.holdout`.
-        is_named: Whether the data are a built-in dataset, which keeps its split.
-        side_columns: Columns that are no features, but may name groups or hold dates.
-    """
-
-    narrowed: bool = False
-    categories: CategoryNames | None = None
-    is_regression: bool = False
-    stored_dtype: torch.dtype | None = None
-    unlabeled_rows: int = 0
-    is_table: bool = False
-    is_named: bool = False
-    side_columns: tuple[SideColumn, ...] = ()
-
-
-Pool = Callable[[DataSplits, Scale], tuple[DataSplits, Scaling]]
-"""Callback that makes one rank's partition consistent with the other ranks and fits one scaling to all partitions.
-
-It receives a table with column types before the encoding, and sets `DataSplits.pooled` instead of fitting a scaling.
-"""
 
 InputNeed = IdType | Literal["unscaled"]
 FindIds = Callable[[Examples, tuple[int, ...] | None, torch.dtype], InputNeed | None]
@@ -176,10 +67,10 @@ def assemble(
     checked = _check_examples(name, parts, config)
     if config.classes is None and not (config.regression or config.declared_classes):
         check_plausible_classes(checked.classes, len(parts.train) + len(parts.test or ()), checked.classes - 1, name)
-    division = _hold_out(_set_unlabeled_aside(checked, config), config, is_partition=pool is not None)
+    division = hold_out(checked, config, pool.gather if pool else None)
     if config.shared:
         if pool and not config.shared.is_shared:
-            division = pool(division, "none")[0]
+            division = pool.merge(division, "none")[0]
         division, scaling = _apply_preparation(division, parts, config, config.shared)
     else:
         division, scaling = _fit_preparation(division, parts, config, pool, find_ids)
@@ -243,7 +134,7 @@ def _fit_preparation(
         division = _encode_typed(_pool_table(division, parts, config, pool), parts, config, scale)
         scaling = affine(1.0, description=describe_scaling(division.encoding, _get_table_scale(scale, config)))
     elif pool:
-        division, scaling = pool(division, scale)
+        division, scaling = pool.merge(division, scale)
     elif scale == "auto" and (encoding := _fit_compression(division, config)):
         division = _apply_encoding(_report_encoding(division, encoding), parts, encoding, config.dtype)
         scaling = affine(1.0, description=describe_scaling(encoding, _get_table_scale(scale, config)))
@@ -373,7 +264,7 @@ def _pool_table(division: DataSplits, parts: RawSplits, config: DataConfig, pool
             "partitioned=True does not support categorical columns, because each rank would encode them differently. "
             "Convert them to numbers first."
         )
-    return pool(division, "none")[0]
+    return pool.merge(division, "none")[0]
 
 
 def _summarize(division: DataSplits, held_out: Examples, scaling: Scaling) -> str:
@@ -412,7 +303,7 @@ def split_and_encode(name: str, parts: RawSplits, config: DataConfig, known: Pre
     The encoding and the scaling of regression targets come from `known`, the preprocessing of a trained model, if it is
     given. Otherwise they are fitted to the training examples.
     """
-    division = _hold_out(_set_unlabeled_aside(_check_examples(name, parts, config), config), config)
+    division = hold_out(_check_examples(name, parts, config), config)
     if known is None:
         if _is_typed_table(parts) and (config.categorical or parts.categories is not None):
             return _encode_typed(division, parts, replace(config, dtype=torch.float64), "none")
@@ -438,120 +329,6 @@ def _check_examples(name: str, parts: RawSplits, config: DataConfig) -> RawSplit
     classes = _count_classes(parts, config.classes, name)
     _check_parts(parts, classes, name)
     return replace(parts, name=name, classes=classes, class_names=parts.class_names or integer_class_names(0, classes))
-
-
-def _set_unlabeled_aside(parts: RawSplits, config: DataConfig) -> RawSplits:
-    if not parts.unlabeled_rows:
-        return parts
-    count = len(parts.train) - parts.unlabeled_rows
-    labeled, others = torch.arange(len(parts.train)).tensor_split([count])
-    if 0 < config.subsample < 1 and len(others) > 1:
-        others = others[draw_sample(len(others), config.subsample, config.seed)]
-    return replace(
-        parts,
-        train=select_examples(parts.train, labeled),
-        unlabeled=replace(select_examples(parts.train, others), labels=None, weights=None),
-        side_columns=tuple(column._replace(values=column.values[:count]) for column in parts.side_columns),
-    )
-
-
-def _hold_out(parts: RawSplits, config: DataConfig, *, is_partition: bool = False) -> DataSplits:
-    """Return `parts` with a test set and any validation set, and with the plan that has chosen them."""
-    plan, test, notes, lines = _choose_plan(parts, config, is_partition=is_partition), parts.test, parts.notes, []
-    is_used = test is not None or config.test_fraction is not None or config.validation_fraction
-    # Random rows need no hashes, but a run that starts from this one does.
-    is_cheap = not (parts.is_named or parts.train.mapped or config.shared)
-    is_examined = is_used and (is_cheap or not is_positional(plan) or plan.learned is not None)
-    candidates = _find_candidates(parts) if is_examined else None
-    splitter = Splitter.begin(parts.train, plan, candidates)
-    if test is None and config.test_fraction:
-        test = _hold_out_test(splitter, parts, config.test_fraction, candidates)
-        lines = [splitter.plan.describe("test")]
-        if config.source and plan.learned is None:
-            lines.append(
-                "What the earlier run has learned is unknown. With other data, this set may include some of it."
-            )
-    elif test is not None and candidates and not (is_positional(plan) or is_partition):
-        test, lines = splitter.remove_copies(test, read_features(test, parts.categories or {}), candidates)
-    splitter.subsample(config.subsample, config.seed)
-    validation = None
-    if config.validation_fraction:
-        validation = splitter.hold_out("validation", config.validation_fraction, config.seed)
-        lines.append(splitter.plan.describe("validation"))
-    if test is None and config.test_fraction == 0:
-        test, notes = splitter.train, (*notes, NO_TEST_SET)
-    ranking = splitter.ranking
-    if ranking and parts.unlabeled and (features := read_features(parts.unlabeled, parts.categories or {})):
-        ranking = replace(ranking, other_hashes=np.union1d(ranking.other_hashes, features.hashes))
-    # Only the first rank's plan is stored, and its cuts would not give the examples of the others.
-    stored = plan if is_partition and ranking else splitter.plan
-    parts = replace(parts, train=splitter.train, test=test, validation=validation, notes=notes)
-    return replace(
-        parts,
-        holdout=replace(stored, learned=None),
-        ranking=ranking,
-        holdout_lines=() if parts.is_named else tuple(lines),
-    )
-
-
-def _choose_plan(parts: RawSplits, config: DataConfig, *, is_partition: bool) -> HoldoutPlan:
-    """Return the plan of the stored run or of the job, or else a new one that suits the run to start from."""
-    stored, source = config.shared and config.shared.holdout, config.source
-    learned = source.learned if source and not is_partition else None
-    if stored and config.holdout in ("auto", stored.rule):
-        return replace(stored, learned=learned)
-    rule = "random" if parts.is_named else config.holdout
-    if source is None:
-        return HoldoutPlan(rule, config.seed)
-    # Without the hashes of what was learned, only the same rule can give the same test examples.
-    needs_rule = parts.test is None if source.learned is None else source.column and not is_partition
-    if rule == "auto" and needs_rule:
-        return HoldoutPlan(source.rule, source.seed, source.column, learned=learned)
-    return HoldoutPlan(rule, source.seed, learned=learned)
-
-
-def _find_candidates(parts: RawSplits) -> Candidates | None:
-    """Return the training examples as they are ranked, or None if their features cannot be compared."""
-    train = parts.train
-    if (features := read_features(train, parts.categories or {})) is None:
-        return None
-    is_flat = parts.kind != "pictures" and parts.shape is None and parts.image_shape is None
-    is_slow = isinstance(train, LazyExamples) and isinstance(train.source, ItemSource)
-    names = parts.columns or [""] * train.width
-    titles = [name or f"column {index + 1}" for index, name in enumerate(names)] if is_flat and not is_slow else []
-    columns = parts.table.features if parts.table and titles else ()
-    return Candidates(
-        features,
-        None if train.labels is None else train.labels.numpy(),
-        parts.classes > 0,
-        titles,
-        [index for index, column in enumerate(columns) if column.type == "date"],
-        parts.side_columns,
-    )
-
-
-def _hold_out_test(splitter: Splitter, parts: RawSplits, fraction: float, candidates: Candidates | None) -> Examples:
-    train, plan = parts.train, splitter.plan
-    if plan.rule in ("content", "stratified") and parts.is_table:
-        from anabranch.migrations import holdout  # imports pandas
-
-        x, labels = train.features.numpy(), None if train.labels is None else train.labels.numpy()
-        count, order = count_held_out(len(x), fraction, "test"), draw_order(len(x), "test", plan.seed)
-        if plan.rule == "content":
-            order = holdout.order_by_content(x, labels, parts.categories or {}, plan.seed)
-        mask = holdout.choose_test_rows(x, labels, order, count, has_targets=train.has_targets)
-        return splitter.remove(mask, order if plan.rule == "content" else None)
-    if candidates is None or is_positional(plan):
-        return splitter.hold_out("test", fraction, plan.seed)
-    if plan.rule == "hash" and candidates.dates and train.labels is not None:
-        title = candidates.date_titles[0]
-        notice(
-            f"The test rows are drawn at random, so their '{title}' lies between those of the training rows. If the "
-            f"model is to predict later rows, sort the table by '{title}', so that it is tested on the latest ones."
-        )
-    # Every copy of the data then has one order. A large file keeps its own, so that it is read front to back.
-    is_large = train.mapped and train.features.nbytes > _MAX_REORDERED_BYTES
-    return splitter.hold_out("test", fraction, plan.seed, None if is_large else candidates.order)
 
 
 def _check_parts(parts: RawSplits, classes: int, name: str) -> None:
@@ -631,39 +408,6 @@ def _apply_encoding(
     with skip_repeated_notices(set()):
         division = division.map_splits(lambda part: encode(part, parts.categories or {}, encoding))
     return replace(division, encoding=encoding, kind="table", image_shape=None, shape=None)
-
-
-def with_validation_split(dataset: Dataset, fraction: float, seed: int, holdout: Holdout = "auto") -> Dataset:
-    """Return `dataset` with `fraction` of its training examples moved to a validation set.
-
-    The same examples are chosen as by `load` with this `validation_fraction`. `seed` and `holdout` apply to a dataset
-    that has no rule from its loading. The test set is unchanged. The scaling is not fitted again, so it still reflects
-    the validation examples.
-
-    Raises:
-        UsageError: `fraction` is not between 0 and 1, or the data come from an `IterableDataset` or a custom sampler.
-        DataError: There are fewer than two training examples.
-    """
-    train, preparation, ranking = dataset.train, dataset.preparation, dataset.ranking
-    if isinstance(train, LazyExamples) and not train.can_split:
-        raise UsageError(
-            f"{flag('patience')} and {flag('keep', 'best')} need a validation set, but one cannot be split from an "
-            "IterableDataset or a DataLoader with a custom sampler. Remove these options."
-        )
-    plan = preparation.holdout if preparation else None
-    if holdout != "auto" and not (plan and plan.rule == holdout):
-        splitter = Splitter(train, HoldoutPlan(holdout, seed))
-    elif plan and (len(ranking) == len(train) if ranking else is_positional(plan)):
-        splitter = Splitter(train, plan, ranking)
-    else:
-        parts = RawSplits(dataset.name, train, None, None, dataset.classes, dataset.image_shape, dataset.class_names)
-        splitter = Splitter.begin(train, HoldoutPlan(holdout, seed), _find_candidates(parts))
-    validation = splitter.hold_out("validation", fraction, seed)
-    if preparation and plan and plan.rule == splitter.plan.rule != "auto":
-        preparation = replace(preparation, holdout=replace(plan, validation=splitter.plan.validation))
-    return replace(
-        dataset, train=splitter.train, validation=validation, preparation=preparation, ranking=splitter.ranking
-    )
 
 
 def _count_classes(parts: RawSplits, classes: int | None, name: str) -> int:

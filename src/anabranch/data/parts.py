@@ -8,13 +8,13 @@ import torch
 from torch import Tensor
 
 from anabranch.data.config import DataConfig
-from anabranch.data.division import RawSplits
 from anabranch.data.examples import FLOAT32_LIMIT_BYTES, Examples
 from anabranch.data.formats.content import Content
 from anabranch.data.labels import encode_known_labels, encode_labels, is_regression, parse_labels, weight_tensor
 from anabranch.data.lazy.lazy_dataset import LazyArray
 from anabranch.data.ranges import Kind, Ranges, compute_ranges, infer_data_kind
 from anabranch.data.scaling import BRIGHT_PIXEL
+from anabranch.data.splits import RawSplits
 from anabranch.data.tensors import (
     Array,
     ImageShape,

@@ -16,7 +16,7 @@ import torch
 from anabranch.data.adoption import read_like
 from anabranch.data.config import DataConfig, Holdout, LogTarget, Upgrade
 from anabranch.data.dataset import Dataset
-from anabranch.data.division import DataSplits, FindIds, RawSplits, assemble, split_and_encode
+from anabranch.data.division import FindIds, assemble, split_and_encode
 from anabranch.data.downloads import load_coursera_digits, mnist_folder
 from anabranch.data.formats.arrays.stored import NO_MEMORY
 from anabranch.data.formats.catalogue import (
@@ -32,6 +32,7 @@ from anabranch.data.labels import Problem, weight_tensor
 from anabranch.data.parts import from_arrays, from_content, widen_integers
 from anabranch.data.preparation import Preparation
 from anabranch.data.scaling import Binary, Scale
+from anabranch.data.splits import DataSplits, RawSplits
 from anabranch.data.tables.separate_test import add_test_file
 from anabranch.data.tensors import Array
 from anabranch.errors import EntryPoint, UsageError, flag, unknown_name, using_python_option_names

@@ -15,11 +15,11 @@ from typing import Any
 
 from anabranch.data.config import DataConfig, Holdout, Upgrade
 from anabranch.data.dataset import Dataset
-from anabranch.data.division import RawSplits
 from anabranch.data.formats.catalogue import TEXT_SUFFIXES, format_suffix, read_content
 from anabranch.data.formats.token_folders import TokenFolder
 from anabranch.data.parts import from_arrays, from_content
 from anabranch.data.preparation import DataRecord, Preparation, TextReading
+from anabranch.data.splits import RawSplits
 from anabranch.data.tables.text import open_decompressed, translate_read_errors
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.migrations import first_release

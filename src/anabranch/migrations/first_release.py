@@ -10,11 +10,11 @@ import numpy as np
 import torch
 
 from anabranch.data.dataset import Dataset
-from anabranch.data.division import RawSplits
 from anabranch.data.examples import Examples
 from anabranch.data.parts import from_arrays
 from anabranch.data.preparation import DataRecord, Preparation
 from anabranch.data.scaling import Scale, Scaling, affine
+from anabranch.data.splits import RawSplits
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
 

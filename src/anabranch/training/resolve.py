@@ -176,9 +176,9 @@ def _follow_final_activation(run: ResolvedRun, module: nn.Module) -> ResolvedRun
     kind = find_output_kind(module, run.dataset.train, run.config.model.outputs)
     if kind != "final softmax" and kind != "final sigmoid":
         return run
-    given = run.user_objects.loss
-    loss = None if given is None else adapt_loss(given, module, run.dataset.train, kind)
-    if loss is None or loss is not given:
+    user_loss = run.user_objects.loss
+    loss = None if user_loss is None else adapt_loss(user_loss, module, run.dataset.train, kind)
+    if loss is None or loss is not user_loss:
         log_wrapped(f"The module has a {kind}, so the loss takes its outputs as probabilities, and not as logits.")
     training = replace(phase, plan=replace(phase.plan, outputs=kind))
     return replace(run, training=training, user_objects=replace(run.user_objects, loss=loss))

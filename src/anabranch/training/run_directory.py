@@ -3,7 +3,7 @@
     config.toml          all settings, resolved; also the file that is locked during training
     environment.json     versions, machine and commit
     data.json            fingerprint and preprocessing of the data
-    learned.npy          hashes of the training examples, on which a run with `init_from` is not tested
+    learned.npz          hashes of the training examples, on which a run with `init_from` is not tested
     steps.jsonl          one line per step and per epoch (see `callbacks/recorder.py`)
     membership.jsonl     for a site of a job: one line per round, and per admission of this site
     checkpoints/000007/  the newest checkpoints (see `checkpoint/format.py`)
@@ -51,7 +51,7 @@ _CHECKPOINT_FILE = (
 )
 _STARTUP_FILE = (
     r"config\.toml|environment\.json|data\.json|steps\.jsonl|membership\.jsonl|report\.html|frozen\.safetensors"
-    r"|learned\.npy|trackers\.json|changes\.json|tokenizer-copy/.+|tensorboard/(.+/)?events\.out\.tfevents\.[^/]+"
+    r"|learned\.npz|trackers\.json|changes\.json|tokenizer-copy/.+|tensorboard/(.+/)?events\.out\.tfevents\.[^/]+"
 )
 
 
@@ -79,7 +79,7 @@ class RunDirectory:
     @property
     def learned(self) -> Path:
         """Path of the hashes of the examples that the model has learned."""
-        return self.path / "learned.npy"
+        return self.path / "learned.npz"
 
     @property
     def cluster(self) -> Path:

@@ -161,7 +161,7 @@ def test_partitions_share_one_encoding(sampled, monkeypatch):
     options = {"test": houses(50).drop(columns="town"), "log_target": "yes"}
 
     def load_partition(comm):
-        return load(table[200 * comm.rank :][:200], pool=partial(partitions.pool_partitions, comm), **options)
+        return load(table[200 * comm.rank :][:200], pool=partitions.PartitionPool(comm), **options)
 
     first, second = SimulatedWorld(2).run(load_partition)
     whole = load(table, **options)

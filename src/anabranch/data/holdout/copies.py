@@ -22,7 +22,7 @@ class Features:
 
     Attributes:
         hashes: Result of `hash_rows` for each example.
-        width: Number of features.
+        width: Number of features, or 0 if the examples have no common layout.
         read: Function that returns the dense rows at some indices. A category is the hash of its name.
     """
 
@@ -69,7 +69,7 @@ def find_common_rows(features: Features, numbers: Array, asked: Array | None = N
     is_common, distinct = np.zeros(len(counts), bool), np.count_nonzero(counts)
     if distinct == 1 or distinct <= min(_MAX_PATTERNS, len(numbers) / _MIN_REPEATS):
         is_common[patterns] = True
-    elif len(patterns):
+    elif len(patterns) and features.width:
         size = min(len(numbers), max(_MIN_SAMPLE, min(_MAX_SAMPLE, _BLOCK_VALUES // features.width)))
         sample = np.sort(np.argpartition(numbers, size - 1)[:size])
         sampled_copies = np.bincount(first[sample], minlength=len(counts))[patterns]

@@ -1,6 +1,7 @@
 """Division of `Examples` into training, test and validation sets, by the rule of a `HoldoutPlan`."""
 
 from dataclasses import dataclass, replace
+from typing import NoReturn
 
 import numpy as np
 import torch
@@ -8,8 +9,7 @@ from torch import Tensor
 
 from anabranch.data.examples import Examples
 from anabranch.data.holdout.choice import choose_held_out
-from anabranch.data.holdout.copies import Features, find_common_rows, find_learned
-from anabranch.data.holdout.plan import Cut, HoldoutPlan
+from anabranch.data.holdout.plan import HoldoutPlan
 from anabranch.data.holdout.ranking import Candidates, Ranking, choose_rule, rank_examples
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.tensors import Array, index_origin
@@ -33,11 +33,13 @@ class Splitter:
         train: Examples that remain for training.
         plan: Rule, and the cuts so far. A cut that it has from the start is adopted.
         ranking: Order in which the examples of `train` are held out. None if they were not examined.
+        removed_hashes: `Ranking.hashes` of the examples that were last removed, if they are known.
     """
 
     train: Examples
     plan: HoldoutPlan
     ranking: Ranking | None = None
+    removed_hashes: Array | None = None
 
     @classmethod
     def begin(cls, examples: Examples, plan: HoldoutPlan, candidates: Candidates | None) -> "Splitter":
@@ -66,16 +68,24 @@ class Splitter:
             ranking = replace(ranking, is_learned=np.zeros(len(ranking), bool))
             mask, cut = choose_held_out(ranking, count, fraction)
         if not mask.any():
-            raise self._explain_empty_set(name, ranking)
-        # A position means nothing in other data, so random rows need a cut only to remember what they have skipped.
-        kept = cut if cut.skipped or not is_positional(self.plan) else None
-        self.plan = replace(self.plan, test=kept) if name == "test" else replace(self.plan, validation=kept)
+            if ranking.is_learned.any():
+                refuse_learned()
+            raise UsageError(
+                f"No {name} set can be held out, because all examples are copies of each other or in one group. Add "
+                f"others, or use {flag('holdout', 'random')}."
+            )
+        # The keys of random rows are positions, which do not apply to other data. Their cut is stored only if it has
+        # skipped examples, which a resume must skip too.
+        stored_cut = cut if cut.skipped or not is_positional(self.plan) else None
+        self.plan = replace(self.plan, test=stored_cut) if name == "test" else replace(self.plan, validation=stored_cut)
         return self.remove(mask, order)
 
     def remove(self, mask: Array, order: Array | None = None) -> Examples:
         """Remove the examples in `mask` from `train`, and return them. See `hold_out` for `order`."""
-        self.train = _with_origin(self.train)
+        self.train = with_origin(self.train)
         held_out = select_examples(self.train, torch.from_numpy(np.flatnonzero(mask)))
+        if self.ranking and self.ranking.hashes is not None:
+            self.removed_hashes = self.ranking.hashes[mask]
         self._keep(np.flatnonzero(~mask) if order is None else order[~mask[order]])
         return held_out
 
@@ -89,40 +99,9 @@ class Splitter:
             raise UsageError(
                 f"{flag('subsample')} cannot be used with an IterableDataset or a custom sampler. Remove it."
             )
-        count, self.train = len(self.train), _with_origin(self.train)
+        count, self.train = len(self.train), with_origin(self.train)
         self._keep(draw_sample(count, fraction, seed).numpy())
         notice(f"Using {len(self.train):,} of the {count:,} training examples.")
-
-    def remove_copies(
-        self, test: Examples, features: Features | None, candidates: Candidates
-    ) -> tuple[Examples, list[str]]:
-        """Return the user's `test` set without copies of training examples, and any lines that describe it.
-
-        `features` are those of `test`, and `candidates` describes the training examples. Those of earlier runs count
-        too.
-        """
-        if features is None:
-            return test, []
-        hashes, cut = candidates.features.hashes, self.plan.test
-        is_common = find_common_rows(candidates.features, candidates.numbers, np.isin(hashes, features.hashes))
-        learned = np.array(cut.skipped if cut and not cut.fraction else (), np.int64)
-        if self.plan.learned is not None:
-            learned = np.union1d(
-                learned, np.setdiff1d(features.hashes[find_learned(features, self.plan.learned)], hashes)
-            )
-        self.plan = replace(self.plan, test=Cut(0.0, skipped=tuple(learned.tolist())))
-        is_copy = np.isin(features.hashes, np.concatenate([hashes[~is_common], learned]))
-        if is_copy.all():
-            return test, [
-                f"All {len(test):,} test examples are copies of training examples. New data will score worse."
-            ]
-        if is_copy.any():
-            notice(
-                f"{is_copy.sum():,} of the {len(test):,} test examples are copies of training examples, and are left "
-                f"out of the score. To keep them, use {flag('holdout', 'random')}."
-            )
-            test = select_examples(_with_origin(test), torch.from_numpy(np.flatnonzero(~is_copy)))
-        return test, []
 
     def _keep(self, rows: Array) -> None:
         self.train = select_examples(self.train, torch.from_numpy(rows))
@@ -142,16 +121,13 @@ class Splitter:
         self.train = replace(examples, features=examples.features[:first], labels=labels)
         return select_examples(examples, torch.arange(first, len(examples)))
 
-    def _explain_empty_set(self, name: str, ranking: Ranking) -> UsageError:
-        if ranking.is_learned.any():
-            return UsageError(
-                "The earlier run has learned all of these examples or their groups, so none can be "
-                f"tested on. Pass new ones as {flag('test_data')}, or use {flag('test_fraction', 0)}."
-            )
-        return UsageError(
-            f"No {name} set can be held out, because all examples are copies of each other or in one group. Add "
-            f"others, or use {flag('holdout', 'random')}."
-        )
+
+def refuse_learned() -> NoReturn:
+    """Raise the error for data in which an earlier run has left nothing to test on."""
+    raise UsageError(
+        "The earlier run has learned all of these examples or their groups, so none can be "
+        f"tested on. Pass new ones as {flag('test_data')}, or use {flag('test_fraction', 0)}."
+    )
 
 
 def is_positional(plan: HoldoutPlan) -> bool:
@@ -192,5 +168,6 @@ def select_examples(examples: Examples, rows: Tensor) -> Examples:
     return replace(examples, labels=labels, rows=stored, origin=origin, weights=weights)
 
 
-def _with_origin(examples: Examples) -> Examples:
+def with_origin(examples: Examples) -> Examples:
+    """Return `examples` with a record of their positions, so that a selection still names its rows."""
     return replace(examples, origin=examples.origin or index_origin(len(examples)))

@@ -238,6 +238,8 @@ def scan_items(items: ItemSource) -> tuple[LazyArray, Array | None]:
         dtypes.add(sample.inputs[0].dtype)
         if items.collate is None:  # Holding out examples would otherwise read them all again.
             hashes.append(hash_rows(join_inputs(sample)))
+        elif not (_describe_inputs(first_batch) or isinstance(items, StreamSource)):  # Those keep their splits.
+            hashes.append(hash_collated(sample))
         if sample.target is not None:
             targets.append(sample.target)
             collated_sequences = items.collate is not None and sample.target.shape != (1,)
@@ -252,6 +254,7 @@ def scan_items(items: ItemSource) -> tuple[LazyArray, Array | None]:
         features.description = (
             _describe_inputs(first_batch) or f"collated into {format_count(features.shape[1], 'input')}"
         )
+        features.hashes = np.concatenate(hashes) if len(hashes) == len(items) else None
         features.variable_targets = any(array.shape != (1,) for array in targets)
         targets = [np.zeros(len(items), np.float32)] if features.variable_targets else targets
     if not targets:
@@ -263,8 +266,16 @@ def scan_items(items: ItemSource) -> tuple[LazyArray, Array | None]:
 
 def join_inputs(batch: Sample) -> Array:
     """Return all inputs of each example of `batch` as one flat row, with the keyword inputs sorted by name."""
-    inputs = *batch.args, *(batch.kwargs[name] for name in sorted(batch.kwargs))
-    return np.concatenate([x.reshape(len(x), -1) for x in inputs], axis=1)
+    return np.concatenate([x.reshape(len(x), -1) for x in _order_inputs(batch)], axis=1)
+
+
+def hash_collated(item: Sample) -> Array:
+    """Return the hash, [1], of the inputs of one `item` that was collated on its own, in any layout."""
+    return hash_rows(np.concatenate(_order_inputs(item), axis=None)[None])
+
+
+def _order_inputs(batch: Sample) -> list[Array]:
+    return [*batch.args, *(batch.kwargs[name] for name in sorted(batch.kwargs))]
 
 
 def make_placeholder(source: Source, sample: Sample, dtype: Any) -> LazyArray:

@@ -13,10 +13,11 @@ from torch.utils.data import Dataset as TorchDataset
 
 from anabranch.data.config import DataConfig, Holdout, LogTarget, Upgrade
 from anabranch.data.dataset import Dataset
-from anabranch.data.division import FindIds, Pool, RawSplits, assemble
+from anabranch.data.division import FindIds, Pool, assemble
 from anabranch.data.examples import Examples
 from anabranch.data.formats.content import Content, Header
 from anabranch.data.holdout.plan import HoldoutPlan
+from anabranch.data.holdout.sets import remove_test_copies
 from anabranch.data.labels import Problem, is_regression, weight_tensor
 from anabranch.data.lazy.columns import Collate, Columns
 from anabranch.data.lazy.lazy_dataset import LazyArray
@@ -28,6 +29,7 @@ from anabranch.data.program.items import as_torch_dataset
 from anabranch.data.program.loader import unwrap_loader
 from anabranch.data.scaling import Binary, Scale, Scaling, keep_ids
 from anabranch.data.sources import build_config, find_table_option, read, remember_loader
+from anabranch.data.splits import RawSplits
 from anabranch.data.tables.frames import align_test_columns, features_of, is_frame, is_table, table_content
 from anabranch.data.tables.separate_test import add_test_frame
 from anabranch.data.tensors import Array, looks_like_classes
@@ -144,7 +146,7 @@ def as_dataset(
         dtype: Dtype of the scaled features.
         as_pictures: Callback that decides whether integer features are pixels, to be divided by their maximum. By
             default a user's module gets them unscaled, because they may be embedding indices.
-        pool: Callback that fits one scaling and class numbering to the partitions of all ranks.
+        pool: Collective operations that give the partitions of all ranks one scaling, class numbering and test set.
         problem: "classification", "regression", or "auto" to decide from the labels.
         ignore: Names of table columns to drop.
         sample_weight: Name of the table column that holds the sample weights.
@@ -203,7 +205,8 @@ def as_dataset(
     _check_applicable(data, test, config)
     if isinstance(data, Dataset):
         _check_loaded(data, config, weighted=weights is not None, pooled=pool is not None)
-        return _with_ids(data, find_ids) if find_ids else data, None
+        dataset = remove_test_copies(data, config)
+        return _with_ids(dataset, find_ids) if find_ids else dataset, None
     if isinstance(data, str):
         return build(data, read(data, config, None if test is None else str(test), weights), config), None
     content, scalars = _collect_arrays(data, test, config, collate_fn, columns, lazy=reload_each_epoch, length=length)

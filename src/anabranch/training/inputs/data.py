@@ -1,6 +1,5 @@
 """Data setup for a run: loading, the validation split, example weights, and consistency checks between ranks."""
 
-import io
 import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -26,7 +25,6 @@ from anabranch.data import (
 from anabranch.data.division import FindIds
 from anabranch.data.holdout.plan import HoldoutPlan
 from anabranch.data.lazy.lazy_dataset import LazyExamples
-from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag, unknown_name
 from anabranch.migrations.data import find_stored_holdout
 from anabranch.migrations.first_release import match_first_scaling
@@ -36,11 +34,11 @@ from anabranch.training.build import build_unchecked_model
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.schema import Config
 from anabranch.training.initial_weights import is_needed, open_source_run
+from anabranch.training.inputs.learned import read_learned, write_learned
 from anabranch.training.inputs.text_data import load_text_data
 from anabranch.training.inspection.input_types import make_id_finder
 from anabranch.training.model_advice import suggesting_language_model
 from anabranch.training.run_directory import RunDirectory
-from anabranch.utils.files import write_bytes
 from anabranch.utils.formatting import split_names
 from anabranch.utils.notices import hiding_notices
 from anabranch.utils.status import log_wrapped, logger
@@ -71,7 +69,7 @@ def read_source_plan(config: Config) -> HoldoutPlan | None:
     source, stored = folder.read_config(), record.preparation
     rule = find_stored_holdout(source.data.holdout, source.data.reader, stored)
     plan = (stored and stored.holdout) or HoldoutPlan(rule, source.training.seed)
-    if (learned := _read_learned(folder)) is not None:
+    if (learned := read_learned(folder)) is not None:
         return replace(plan, learned=learned)
     if source.data.data.startswith(PYTHON_OBJECT_PREFIX) or source.model.description.is_language_model:
         return plan
@@ -150,7 +148,7 @@ def check_same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory |
     if comm.rank == 0 and folder:
         check_data_unchanged(dataset, folder)
         if folder.read_data_record() is None:
-            _write_learned(dataset, folder)
+            write_learned(dataset, folder)
             folder.write_data_record(DataRecord(dataset.fingerprint, dataset.preparation))
     expected = Fingerprint.from_json(broadcast_text(get_untimed(comm), dataset.fingerprint.as_json()))
     if difference := expected.difference(dataset.fingerprint):
@@ -158,20 +156,6 @@ def check_same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory |
             f"{_describe(dataset)} on rank {comm.rank} differs from the one on rank 0 ({difference}). Give all "
             "ranks the same data, or call anabranch.fit with partitioned=True to train on one partition per rank."
         )
-
-
-def _read_learned(folder: RunDirectory) -> Array | None:
-    """Return the hashes of the examples that the run in `folder` has learned, or None if it has none."""
-    try:
-        return np.asarray(np.load(folder.learned), np.int64)
-    except (OSError, ValueError, EOFError):
-        return None
-
-
-def _write_learned(dataset: Dataset, folder: RunDirectory) -> None:
-    if dataset.ranking and not dataset.partitions and (hashes := dataset.ranking.list_learned()) is not None:
-        np.save(content := io.BytesIO(), hashes)
-        write_bytes(folder.learned, content.getvalue())
 
 
 def _describe(dataset: Dataset) -> str:

@@ -6,7 +6,7 @@ Validation and test examples are copied to every rank.
 
 import math
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 import torch
@@ -15,13 +15,16 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import all_gather_object, all_gather_rows
 from anabranch.data import Dataset, Examples, Fingerprint, Scale, compute_fingerprint
 from anabranch.data.dataset import Partitions
-from anabranch.data.division import DataSplits
+from anabranch.data.holdout.hashing import unite
+from anabranch.data.holdout.ranking import Ranking
 from anabranch.data.labels import encode_labels
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.magnitude import mean_feature_variance, squared_mean_norm
 from anabranch.data.ranges import compute_ranges, iter_feature_chunks
 from anabranch.data.scaling import Scaling, fit
+from anabranch.data.splits import DataSplits
 from anabranch.data.targets import LogScaling
+from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry.catalogue import SELF_CONTAINED, is_self_contained
@@ -56,12 +59,23 @@ def gather_partition_sizes(comm: Communicator, examples: int) -> tuple[int, ...]
     return sizes
 
 
-def pool_partitions(comm: Communicator, splits: DataSplits, scale: Scale) -> tuple[DataSplits, Scaling]:
-    """Give all ranks' data partitions the same class numbering, feature scaling and test set. Collective.
+@dataclass(frozen=True)
+class PartitionPool:
+    """The `anabranch.data.division.Pool` of the ranks of `comm`."""
 
-    The classes are renumbered, regression targets are standardized, and the test sets are merged. With `comm` bound,
-    this function is an `anabranch.data.division.Pool`.
-    """
+    comm: Communicator
+
+    def merge(self, splits: DataSplits, scale: Scale) -> tuple[DataSplits, Scaling]:
+        """Give all partitions the same class numbering, scaling and test set. Collective."""
+        return _merge_partitions(self.comm, splits, scale)
+
+    def gather(self, values: Array) -> Array:
+        """Return the concatenated `values` of all ranks. Collective."""
+        return all_gather_rows(self.comm, torch.from_numpy(values)).numpy()
+
+
+def _merge_partitions(comm: Communicator, splits: DataSplits, scale: Scale) -> tuple[DataSplits, Scaling]:
+    """Renumber the classes, standardize regression targets, merge the test sets and fit a scaling. Collective."""
     train, test = splits.train, splits.test
     assert test is not None  # a test fraction was given
     if splits.encoding:
@@ -175,8 +189,8 @@ def _gather_held_out(comm: Communicator, held_out: Examples) -> Examples:
 def with_partition_info(dataset: Dataset, comm: Communicator) -> Dataset:
     """Return this rank's `dataset` with metadata about all ranks' partitions, such as their sizes. Collective.
 
-    The metadata also includes feature statistics and a combined fingerprint. The validation sets are merged too. The
-    data must have gone through `pool_partitions`.
+    The metadata also includes feature statistics and a combined fingerprint. The validation sets and the hashes of
+    the training examples are merged too. The data must have gone through a `PartitionPool`.
     """
     train, sizes = dataset.train, gather_partition_sizes(comm, len(dataset.train))
     logger.info(f"{sum(sizes):,} training examples in the partitions of all ranks")
@@ -191,7 +205,20 @@ def with_partition_info(dataset: Dataset, comm: Communicator) -> Dataset:
         weighted_mean_over_ranks(comm, measure(train), sizes) for measure in (squared_mean_norm, mean_feature_variance)
     )
     validation = None if dataset.validation is None else _gather_held_out(comm, dataset.validation)
-    return replace(dataset, validation=validation, partitions=Partitions(sizes, offset, variance, combined))
+    partitions = Partitions(sizes, offset, variance, combined)
+    return replace(
+        dataset, validation=validation, partitions=partitions, ranking=_gather_learned(comm, dataset.ranking)
+    )
+
+
+def _gather_learned(comm: Communicator, ranking: Ranking | None) -> Ranking | None:
+    """Return `ranking` with the hashes of all ranks' training examples, or None if a rank has none. Collective."""
+    is_known = all(all_gather_object(comm, ranking is not None and ranking.hashes is not None))
+    if not is_known or ranking is None or ranking.hashes is None:
+        return None
+    return replace(
+        ranking, other_hashes=unite(ranking.other_hashes, PartitionPool(comm).gather(ranking.hashes.ravel()))
+    )
 
 
 def weighted_mean_over_ranks(comm: Communicator, value: float, sizes: Sequence[int]) -> float:

@@ -45,16 +45,16 @@ def find_output_kind(module: nn.Module, examples: Examples, outputs: Outputs) ->
     """Return the activation in which `module` ends, or the configured `outputs` if it returns no probabilities."""
     if outputs == "linear":
         return outputs
-    found = list[FinalActivation | None]()
+    activations = list[FinalActivation | None]()
 
     def forward(batch: Batch) -> None:
         with eval_mode(module), without_compiling(), _LastActivation() as watch:
             output = batch.through(module)
-        found.append(_identify(logits_of(output), watch.results))
+        activations.append(_identify(logits_of(output), watch.results))
 
     with suppress(Exception):  # Other code reports the errors of a module.
         run_trial_forward(module, _take_trial_batch(module, examples), examples.max_batch, forward)
-    return found[0] if found and found[0] and len(set(found)) == 1 else outputs
+    return (activations[0] or outputs) if len(set(activations)) == 1 else outputs
 
 
 def _identify(output: Tensor, results: dict[FinalActivation, Tensor]) -> FinalActivation | None:
