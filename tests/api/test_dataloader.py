@@ -75,6 +75,7 @@ def test_fit_warns_about_dataloader_settings_that_it_ignores() -> None:
     assert order.startswith("Ignoring shuffle=False in the DataLoader for the training data")
 
 
+@pytest.mark.filterwarnings("ignore:.*are copies of training examples")
 def test_subset_sampler_yields_each_of_its_indices_once_per_epoch() -> None:
     sampler = SubsetRandomSampler(range(10, 30))
     anabranch.fit(module := RecordingClassifier(), DataLoader(DATA, 5, sampler=sampler), test=DATA, **OPTIONS)
@@ -83,6 +84,7 @@ def test_subset_sampler_yields_each_of_its_indices_once_per_epoch() -> None:
 
 
 @pytest.mark.parametrize("sampler", [SubsetRandomSampler(range(20)), RandomSampler(range(20)), list(range(20))])
+@pytest.mark.filterwarnings("ignore:.*are copies of training examples")
 def test_batch_sampler_of_torch_gives_its_examples_and_its_size(sampler: Any) -> None:
     loader = DataLoader(DATA, batch_sampler=BatchSampler(sampler, 5, drop_last=False))
     anabranch.fit(module := RecordingClassifier(), loader, test=DATA, **OPTIONS)

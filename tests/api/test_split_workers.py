@@ -41,6 +41,7 @@ def assert_same_model(one, other):
     ],
     ids=["allreduce", "one example each", "accumulation", "averaging"],
 )
+@pytest.mark.filterwarnings("ignore:.*are copies of training examples")
 def test_workers_give_the_result_of_one(options):
     several, one = fit(split_batches=True, **options), fit(**options | {"workers": 1})
     assert_same_model(several, one)
