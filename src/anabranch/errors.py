@@ -260,6 +260,9 @@ def using_python_option_names(entry_point: EntryPoint = _ANY_FUNCTION) -> Iterat
         raise Interrupted(error.exit_code - 128, message) from error
     except MissingPackage:  # It names no option, and must keep its attribute `name`.
         raise
+    except CheckpointError as error:  # Its subclasses take other arguments, so it cannot be built again.
+        error.args = (error.in_python(),)
+        raise
     except (UsageError, DataError) as error:
         # Chaining would print the error twice, the first time with command-line flags.
         raise type(error)(error.in_python()).with_traceback(error.__traceback__) from error.__cause__

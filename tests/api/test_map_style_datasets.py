@@ -152,6 +152,7 @@ def test_cached_dataset_items_are_fetched_only_once() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*are copies of training examples")
 def test_subset_of_a_dataset_trains_only_on_its_indices() -> None:
     """`random_split` returns such subsets."""
     module, _ = train(Subset(Noisy(), range(10, 40)), test=Subset(Noisy(0), range(10)))

@@ -53,7 +53,8 @@ def _work_in_tmp_path(tmp_path, monkeypatch):
 
 @pytest.fixture(scope="module")
 def density():
-    return fit(holdout="content").density  # The limits below were set for the rows that this rule leaves.
+    # The share of the two kinds in the samples varies with the seed, and moves their mean by about 0.3 deviations.
+    return fit(seed=1).density
 
 
 @pytest.mark.slow

@@ -39,6 +39,7 @@ def make_model():
 
 @pytest.mark.parametrize("options", [{}, {"eval_every": 3}, {"eval_every": 4}, {"workers": 2, "strategy": "bmuf"}])
 @pytest.mark.parametrize("decides", [False, True])
+@pytest.mark.filterwarnings("ignore:.*are copies of training examples")
 def test_signal_ends_an_evaluation_within_a_batch_and_changes_no_result(options, decides, tmp_path, monkeypatch):
     def stop(module, inputs):
         if steps and not module.training and len(inputs[0]) > 2:  # A checkpoint passes two synthetic examples.
