@@ -58,7 +58,7 @@ def hold_out(parts: RawSplits, config: DataConfig, gather: Gather | None = None)
         if gather:
             test = overlap.remove_from_partition(test, splitter)
     elif test is not None and not is_positional(plan):
-        features = candidates and read_features(test, parts.categories or {})
+        features = read_features(test, parts.categories or {}) if candidates else None
         test = overlap.remove_from_given(test, features, candidates)
         if features is None:
             lines.append(f"The test set is used as it is. {_INCOMPARABLE}")
