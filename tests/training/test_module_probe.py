@@ -78,7 +78,7 @@ def fit(module, out, x=X, **options):
 @pytest.mark.parametrize("x", [X, IDS, (X, IDS), {"x": X, "ids": IDS}], ids=["floats", "ids", "two", "keywords"])
 def test_fit_refuses_to_resume_with_another_module_and_leaves_it_unchanged(tmp_path, x):
     fit(Network(), tmp_path, x)
-    with pytest.raises(CheckpointError, match="Network has changed.* With init_from="):
+    with pytest.raises(CheckpointError, match=r"Network has changed.* With init_from="):
         fit(edited := Network(lambda _, h: F.leaky_relu(h, 0.1)), tmp_path, x, resume=True, epochs=3)
     torch.testing.assert_close(edited.state_dict(), Network().state_dict())
     assert fit(Network(), tmp_path, x, resume=True, epochs=3).summary["tasks"][0]["epochs"] == 3
