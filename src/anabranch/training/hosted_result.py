@@ -23,7 +23,7 @@ FORMAT = 1
 
 _FORMAT_KEY = "run format"
 _CONFIG = "config.toml"
-_FILE = re.compile(r"data\.json|learned\.npy|model\.safetensors|summary\.json|tokenizer-copy/\w[\w.-]*")
+_FILE = re.compile(r"data\.json|learned\.npz|model\.safetensors|summary\.json|tokenizer-copy/\w[\w.-]*")
 _OF_SITE = ("join", "site", "token_file", "backup", "track", "out")
 _PATHS = ("data", "test_data", "model", "tokenizer", "init_from")
 
