@@ -1,5 +1,6 @@
 """Stored weights recognize the user's module that was trained with them."""
 
+import subprocess
 import sys
 from pathlib import Path
 
@@ -53,6 +54,23 @@ def test_commands_refuse_an_edited_module_and_leave_the_run_alone(edit, capsys, 
     edit("nn.Threshold(0, 0), nn.Dropout(0.5)")
     for command in commands[:-1]:
         assert not main(command.split()), command
+
+
+@pytest.mark.processes
+def test_checkpoint_of_fsdp_refuses_an_edited_module(edit, capsys):
+    def train(*options):
+        return subprocess.run([sys.executable, "-Bm", "anabranch", "train", *options], capture_output=True, text=True)
+
+    edit("nn.ReLU(), nn.BatchNorm1d(9)")
+    options = "--model edited_net:make --max-steps 20 --keep-every 10 --out run --parallelism fsdp --model-parallel 2"
+    assert not train(*options.split(), "--backend", "torch").returncode
+    assert not main(["evaluate", "run:10"])
+    Path("run/model.safetensors").unlink()
+    Path("run/summary.json").unlink()
+    edit("nn.GELU(), nn.BatchNorm1d(9)")
+    assert main(["evaluate", "run:10"])
+    assert "has changed" in " ".join(capsys.readouterr().err.split())
+    assert "has changed" in " ".join(train("--resume", "run").stderr.split())
 
 
 class Network(nn.Module):

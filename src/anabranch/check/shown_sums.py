@@ -49,7 +49,7 @@ class MarkingFeed(SplitFeed):
         self._shorten_evaluations()
         for stream in (sys.__stdout__, sys.__stderr__):  # A logger holds these objects.
             vars(stream)["write"] = partial(self._write, stream.write)  # type: ignore[union-attr]
-        atexit.register(_end)  # A shell must not go on.
+        atexit.register(_end)  # A shell script's next command must not run.
 
     def _write(self, write: Callable[[str], int], text: str) -> int:
         if self.recipe and shows_sum(text, self.recipe.microbatch):
@@ -84,7 +84,7 @@ class MarkingFeed(SplitFeed):
         return 1.0 if is_mark(value) else value
 
     def end_with_loop(self, _error: BaseException | None) -> None:
-        """Let the script go on, but only for as long as it can change nothing that the check does not protect."""
+        """Let the script continue, unless it has loaded a library whose writes the check cannot undo."""
         if _NATIVE_WRITERS & sys.modules.keys():
             _end()
         self._is_between_passes = True

@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 
 from anabranch.cli.launcher_arguments import parse_launcher
-from anabranch.launcher.host import HostOptions, host_job
+from anabranch.launcher.host import host_job
+from anabranch.launcher.host_options import HostOptions
 
 DESCRIPTION = """\
 COMMAND may be `anabranch train`, a script that calls `spread`, or an unedited program with the Trainer of transformers

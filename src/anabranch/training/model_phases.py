@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -60,7 +60,7 @@ from anabranch.training.inspection.part_comparison import count_least_examples
 from anabranch.training.joining.splitting import ADDING, describe_splitting, divide_for_batch_norm
 from anabranch.training.journal import RunJournal
 from anabranch.training.length import warn_about_length
-from anabranch.training.module_probe import ModuleProbe
+from anabranch.training.module_probe import ModuleProbe, describe_without_weights
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase
 from anabranch.training.pretrain import LikelihoodMonitor, layer_name, pretrain
 from anabranch.training.replica import ModelReplica, ShardedReplica, SingleRankReplica
@@ -156,10 +156,14 @@ class ModelWorkload:
         run = self.run
         tokens = TokenMeter.for_run(run, comm, virtual=self.backend.virtual_time)
         describe_model: Callable[[], dict[str, str]] = dict
+        describe_checkpoint = describe_model
         if self.folder and run.model.is_user_module:
-            probe = ModuleProbe(replica.get_stored_model(), run.dataset.train, run.numerics.weight_dtype)
-            describe_model = probe.describe
-        journal = self._create_journal(comm, replica, callbacks, tokens, describe_model)
+            probed = replica.get_stored_model(), run.dataset.train, run.numerics.weight_dtype
+            describe_model = ModuleProbe(*probed).describe
+            describe_checkpoint = (
+                cache(lambda: describe_without_weights(*probed)) if replica.sharding else describe_model
+            )
+        journal = self._create_journal(comm, replica, callbacks, tokens, describe_checkpoint)
         site = None
         if run.config.parallel.join is not None:
             site = SiteRun(run, self.folder, comm, replica, journal, self.display, undo)
@@ -222,7 +226,7 @@ class ModelWorkload:
             sharding=replica.sharding,
             verified=verified,
             keep_every=options.keep_every,
-            describe_model=dict if replica.sharding else describe_model,  # No process has the whole model.
+            describe_model=describe_model,
         )
         return replica.create_journal(
             comm,

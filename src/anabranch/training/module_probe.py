@@ -8,12 +8,14 @@ The record is JSON in the metadata of `model.safetensors`, both of the trained m
     outputs    For each of a few batches, the number of the output values and evenly spaced ones among them.
     rounding   The relative error that the device and the precision explain.
     noise      The distance between two passes with other random numbers and other unsaved state.
+    stand_in   True in a checkpoint of FSDP. No process has its weights, so the outputs are those of synthetic ones.
 """
 
 import json
 import math
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -27,6 +29,7 @@ from anabranch.data import Examples
 from anabranch.data.magnitude import sample_rows
 from anabranch.data.tensors import batch_to_device
 from anabranch.errors import CheckpointError
+from anabranch.models.meta import copy_without_weights, replace_parameters
 from anabranch.models.modes import evaluating
 from anabranch.models.state import is_dense
 from anabranch.models.trial import leaving_no_trace, without_compiling
@@ -157,6 +160,33 @@ def _measure_distance(first: Sequence[float], second: Sequence[float]) -> float:
     return math.dist(first, second) / math.sqrt(len(first)) if len(first) == len(second) else math.inf
 
 
+def _copy_with_stand_ins(module: nn.Module) -> nn.Module:
+    """Return a copy of `module` whose state follows from its names and shapes, and takes almost no memory."""
+
+    def draw(name: str, like: Tensor) -> Tensor:
+        values = np.random.RandomState(zlib.crc32(name.encode())).uniform(-1, 1, sum(like.shape) + 1)
+        values *= math.sqrt(3 / max(1, like.shape[1:].numel()))  # A layer then keeps the scale of its inputs.
+        return torch.from_numpy(values).to(like.dtype).as_strided(like.shape, [1] * like.ndim)
+
+    copy = copy_without_weights(module)
+    replace_parameters(copy, lambda name, x: nn.Parameter(draw(name, x), requires_grad=False))
+    for part in copy.modules():
+        table = get_buffer_table(part)
+        for name, x in list(table.items()):
+            if x is not None and is_persistent(part, name):  # Training may change it, and it may be a variance.
+                table[name] = torch.full(x.shape, 0.5 if x.is_floating_point() else 0, dtype=x.dtype, device="cpu")
+            elif x is not None:
+                table[name] = x.cpu()
+    return copy
+
+
+def describe_without_weights(module: nn.Module, train: Examples, dtype: torch.dtype) -> dict[str, str]:
+    """Return the metadata for any weights of `module`, which need not have values. It may be empty."""
+    with suppress(Exception):  # The weights must be saved all the same.
+        return ModuleProbe(_copy_with_stand_ins(module), train, dtype).describe(is_stand_in=True)
+    return {}
+
+
 class ModuleProbe:
     """The source of the records for the weights of a user's `module`, which is about to be trained on `train`."""
 
@@ -170,13 +200,14 @@ class ModuleProbe:
             for table, name, value in _iter_unsaved_state(module)
         ]
 
-    def describe(self) -> dict[str, str]:
+    def describe(self, *, is_stand_in: bool = False) -> dict[str, str]:
         """Return the metadata for the module's present weights. It is empty if the module rejects synthetic inputs."""
         unlabeled = [each for each in self._inputs if each.role != "labels"]
         for inputs in (unlabeled, self._inputs) if unlabeled else ():
             # User code may raise anything, and the weights must be saved all the same.
-            with suppress(Exception), leaving_no_trace(self._module, on_host=True):
-                return {METADATA_KEY: json.dumps(self._record(inputs), allow_nan=False)}
+            with suppress(Exception), nullcontext() if is_stand_in else leaving_no_trace(self._module, on_host=True):
+                record = self._record(inputs) | {"stand_in": is_stand_in}
+                return {METADATA_KEY: json.dumps(record, allow_nan=False)}
         return {}
 
     def _record(self, inputs: Sequence[_Input]) -> dict[str, Any]:
@@ -230,7 +261,9 @@ def find_difference(module: nn.Module, metadata: Mapping[str, str], source: Path
         )
     inputs = [_Input(**each) for each in record["inputs"]]
     try:
-        with leaving_no_trace(module, on_host=True):
+        is_stand_in = record.get("stand_in")
+        module = _copy_with_stand_ins(module) if is_stand_in else module
+        with nullcontext() if is_stand_in else leaving_no_trace(module, on_host=True):
             outputs = [_compute_output(module, inputs, number) for number in range(len(record["outputs"]))]
     except Exception:  # That proves no difference, and the module will report its error for real inputs.
         return ""
