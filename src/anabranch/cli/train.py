@@ -14,7 +14,7 @@ from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.errors import UsageError
 from anabranch.experiments.output import write_html_report
 from anabranch.hosted.site import HostedSite, note_checkpoint, process
-from anabranch.job.final_exchange import find_final, share_earlier_finals
+from anabranch.job.final_exchange import find_final
 from anabranch.migrations.options import upgrade_script
 from anabranch.simulation.auto_split import is_auto_parallel, make_planned_arguments, resolve_auto_for_training
 from anabranch.simulation.split_search import broadcast_plan, get_plan_options
@@ -75,9 +75,9 @@ def _train_hosted(hosted: HostedSite, arguments: Sequence[str], typed: TrainArgu
     options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
     process.open_site()
     folder = RunDirectory(Path(options.run.out or "") if options.resume is None else split_run_step(options.resume)[0])
-    share_earlier_finals(hosted)
     # A rank that starts late would take this training for the next.
-    may_skip = not (hosted.is_first or count_mpi_ranks() or count_torchrun_ranks())
+    may_skip = hosted.has_host and not (hosted.is_first or count_mpi_ranks() or count_torchrun_ranks())
+    is_served = hosted.is_first and hosted.has_host and not hosted.salt  # The run's files describe its data.
     if may_skip and (final := find_final(hosted)):
         if options.resume is None and not (options.overwrite or options.auto_resume):
             folder.check_free(can_overwrite=True)
@@ -87,7 +87,7 @@ def _train_hosted(hosted: HostedSite, arguments: Sequence[str], typed: TrainArgu
         announce(f"The job has finished training {process.job_number}, so this site takes its result.")
     elif code := _restore_and_train(arguments, options):
         return code
-    elif hosted.is_first and not hosted.salt and get_launcher_rank() == 0:  # The run's files describe its data.
+    elif is_served and get_launcher_rank() == 0:
         write_result(hosted, folder, as_config(typed))
     hosted.withdraw_receipt("unfinished")
     process.end_training()

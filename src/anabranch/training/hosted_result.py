@@ -15,7 +15,7 @@ from anabranch.hosted.site import HostedSite
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import to_toml
 from anabranch.training.run_directory import RunDirectory
-from anabranch.utils.files import make_folder, write_bytes
+from anabranch.utils.files import make_folder, replacing
 from anabranch.utils.notices import notice
 from anabranch.utils.tensorfile import read_tensor_file, write_tensors
 
@@ -38,11 +38,10 @@ def write_result(hosted: HostedSite, folder: RunDirectory, typed: Config) -> Non
         # The run has made its paths absolute. Those of the command also hold at another site.
         paths = {name: typed[name] for name in _PATHS if os.sep in str(config[name])}
         config = config.with_options(**{name: Config()[name] for name in _OF_SITE}, **paths)
-        files = {_CONFIG: to_toml(config).encode()}
+        tensors = {_CONFIG: torch.frombuffer(bytearray(to_toml(config).encode()), dtype=torch.uint8)}
         for each in (*folder.path.iterdir(), *folder.tokenizer.glob("*")):
             if _FILE.fullmatch(name := each.relative_to(folder.path).as_posix()) and each.is_file():
-                files[name] = each.read_bytes()
-        tensors = {name: torch.frombuffer(bytearray(x), dtype=torch.uint8) for name, x in files.items() if x}
+                tensors[name] = torch.from_file(str(each), size=each.stat().st_size, dtype=torch.uint8)
         make_folder(path.parent)
         write_tensors(path, tensors | {_FORMAT_KEY: torch.tensor(FORMAT)})
     except Exception as error:  # The run itself is complete.
@@ -63,4 +62,5 @@ def take_result(path: Path, folder: RunDirectory) -> None:
     folder.create(config, overwrite=True)  # It has at most this site's part of the same training.
     for name in sorted(filter(_FILE.fullmatch, tensors), key=lambda name: name == folder.summary.name):
         make_folder((folder.path / name).parent)
-        write_bytes(folder.path / name, tensors[name].numpy().tobytes())
+        with replacing(folder.path / name) as partial:
+            partial.write_bytes(tensors[name].numpy().data)

@@ -9,7 +9,8 @@ import re
 import secrets
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cache
 from pathlib import Path
 
 from aiohttp import web
@@ -42,9 +43,14 @@ _KEPT_JOBS = 2  # A site of the last job may still ask.
 @contextmanager
 def keeping_finals() -> Iterator[FindFinal]:
     """Yield a place for the results of the latest jobs, which is deleted at the end."""
-    with tempfile.TemporaryDirectory(prefix="anabranch-results-", ignore_cleanup_errors=True) as folder:
+    with ExitStack() as undo:
+
+        @cache  # A coordinator may have nowhere to write, and most jobs never ask.
+        def make_folder() -> str:
+            return undo.enter_context(tempfile.TemporaryDirectory(prefix="anabranch-", ignore_cleanup_errors=True))
 
         def find(seed: int, number: int) -> Path:
+            folder = make_folder()
             paths = sorted(Path(folder).glob("[0-9]*"), key=lambda path: path.stat().st_mtime, reverse=True)
             outdated = list(dict.fromkeys(path.stem for path in paths))[_KEPT_JOBS:]
             for path in paths:
