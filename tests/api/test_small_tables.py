@@ -15,6 +15,7 @@ from anabranch.utils.notices import Notice
 
 @pytest.mark.sampled
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*are copies of training examples")  # iris has a row twice
 @pytest.mark.parametrize("load", [load_wine, load_iris])
 @pytest.mark.parametrize("model", ["dbn", "mlp"])
 def test_default_options_reach_low_test_error_on_small_tables(model: str, load: Callable[..., Any]) -> None:

@@ -15,6 +15,7 @@ DEPENDENCIES = {
     "tomli_w": "tomli-w",
     **{name: name for name in ("aiohttp", "chardet", "cryptography", "greenlet", "jinja2", "matplotlib", "numba")},
     **{name: name for name in ("numpy", "pandas", "platformdirs", "plotly", "pooch", "psutil", "rich", "safetensors")},
+    "iroh": "iroh",
     **{name: name for name in ("fsspec", "scipy", "threadpoolctl", "torch", "tqdm", "typeguard", "tyro", "wakepy")},
 }
 """The packages of the default installation: the name that Python imports, and the name that pip installs."""
