@@ -62,6 +62,11 @@ class Run:
         wait_until(lambda: not any(map(is_running, descendants)), 30)
 
 
+def skip_progress(output):
+    """Return `output` without the lines that a check prints on a busy machine."""
+    return re.sub(r"^anabranch: Checking, \d+ s: .*\n", "", output, flags=re.MULTILINE)
+
+
 def is_running(process):
     with suppress(psutil.Error):
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE

@@ -4,7 +4,7 @@ import json
 import sys
 
 import pytest
-from launched import HERE, LOOPBACK, PYTHON, make_starter
+from launched import HERE, LOOPBACK, PYTHON, make_starter, skip_progress
 
 from anabranch.launcher.check import run_check
 
@@ -102,7 +102,9 @@ def test_rule_that_the_loss_does_not_show_is_measured_and_named_for_other_jobs(r
 
 def test_rule_that_only_a_checked_job_knows_gives_check_the_verdict_different(start):
     output = start("check", "--", *LOOP, "fixed-divisor").finish(1)
-    assert output.startswith("The result would differ on several machines, unless `host` checks the job.")
+    assert skip_progress(output).startswith(
+        "The result would differ on several machines, unless `host` checks the job."
+    )
     assert 'loss_reduction="sum"' in output
 
 
