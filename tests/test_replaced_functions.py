@@ -58,6 +58,7 @@ REPLACED = {
     "launcher/trainers.py: module.Trainer.train": ["transformers.Trainer.train"],
     "launcher/trainers.py: module.TrainingArguments.__post_init__": ["TrainingArguments.__post_init__"],
     "launcher/trainers.py: package.Trainer.fit": ["lightning.Trainer.fit"],
+    "sites/transport/tunnel/endpoint.py: builder.write": ["_UniffiRustBufferBuilder.write"],
 }
 # These only look alike. Each is a setting, or belongs to Anabranch or to a single object.
 OTHERS = {
@@ -66,6 +67,7 @@ OTHERS = {
     "comm/simulated/scheduler.py: coroutine.wait",
     "comm/simulated/world.py: scheduler.on_death",
     "comm/simulated/world.py: scheduler.on_stop",
+    "launcher/coordinator.py: server.read_tunnel",
     "data/tables/delimited.py: table.read_text",
     "experiments/process.py: sys.argv",
     "feed/shuffler.py: stream.set_epoch",
