@@ -8,6 +8,7 @@ from typing import Any, Literal, Self
 
 import numpy as np
 import torch
+from scipy.special import expit
 from sklearn.base import BaseEstimator, ClassNamePrefixFeaturesOutMixin, TransformerMixin
 from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted, validate_data
@@ -246,11 +247,12 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
             states, velocity = learner.step(rbm, batch, states, velocity, draw_seed(rng))
         return self._set_fitted_attributes(rbm, states, velocity)
 
-    @with_default_modes
     def transform(self, X: Matrix) -> Array:
         """Return the hidden activation probabilities P(h = 1 | v) for the rows of X, of shape [n, n_components]."""
         x = self._validate_for_inference(X)
-        return _apply_in_chunks(self._build_rbm(x.dtype), x)
+        logits = x @ self.components_.T  # For a few rows, building the module would take most of the time.
+        logits += self.intercept_hidden_
+        return np.asarray(expit(logits, out=logits))
 
     @with_default_modes
     def reconstruct(self, X: Matrix) -> Array:

@@ -1,6 +1,9 @@
 """Conversion of a table column to numbers or category codes, as its `ColumnSchema` prescribes."""
 
 import re
+from collections.abc import Sequence
+from functools import partial
+from itertools import compress
 
 import numpy as np
 
@@ -8,6 +11,7 @@ from anabranch.data.tables.dates import parse_compact_date, parse_date, parse_du
 from anabranch.data.tables.hidden_categories import reveal_categories
 from anabranch.data.tables.numerals import is_missing, parse_any_number, parse_number, remove_marks, split_unit
 from anabranch.data.tables.schema import ColumnSchema
+from anabranch.data.tables.shapes import convert_dates, convert_numbers
 from anabranch.data.tables.table import Factors, Table, merge_equal, shorten_cell
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
@@ -44,12 +48,29 @@ def read_numbers(table: Table, index: int, column: ColumnSchema) -> Array:
         return table.numbers(index)
     values, codes = table.strings(index)
     missing = set(reveal_categories(column.missing_words, values))
-    numbers = [np.nan if value in missing or is_missing(value) else parse_cell(value, column) for value in values]
-    if None in numbers:
-        code = numbers.index(None)
-        raise invalid_cell_error(table, index, int(np.argmax(codes == code)), values[code], column)
-    all_integers = all(isinstance(number, int) and abs(number) < 2**63 for number in numbers)
-    return np.array(numbers, np.int64 if all_integers else np.float64)[codes]
+    is_present = [not (value in missing or is_missing(value)) for value in values]
+    texts = list(compress(values, is_present))
+    if (numbers := convert_cells(texts, column)) is None:
+        parsed = [parse_cell(text, column) for text in texts]
+        if None in parsed:
+            code = values.index(texts[parsed.index(None)])
+            raise invalid_cell_error(table, index, int(np.argmax(codes == code)), values[code], column)
+        all_integers = all(isinstance(number, int) and abs(number) < 2**63 for number in parsed)
+        numbers = np.array(parsed, np.int64 if all_integers else np.float64)
+    if len(texts) == len(values):
+        return numbers[codes]
+    with_missing = np.full(len(values), np.nan)
+    with_missing[is_present] = numbers
+    return with_missing[codes]
+
+
+def convert_cells(texts: Sequence[str], column: ColumnSchema) -> Array | None:
+    """Return the result of `parse_cell` for all `texts` at once, or None unless they are valid and written alike."""
+    if column.type == "date":
+        return convert_dates(texts, day_first=column.day_first)
+    return (
+        None if column.unit == DURATION else convert_numbers(texts, column.decimal, partial(parse_cell, column=column))
+    )
 
 
 def invalid_cell_error(table: Table, index: int, row: int, text: str, column: ColumnSchema) -> DataError:

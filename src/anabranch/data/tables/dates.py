@@ -69,6 +69,11 @@ def parse_compact_date(text: str) -> datetime | None:
     return parse_date("-".join(match.groups()), day_first=False) if match else None
 
 
+def has_open_order(text: str) -> bool:
+    """Return whether `text` is written like a date that may begin with its day or with its month."""
+    return bool(_FORMATS[0].fullmatch(text))
+
+
 def find_day_orders(texts: Iterable[str]) -> tuple[set[bool], str]:
     """Return the values of `day_first` that some of the dates require, and a date that both values read differently."""
     orders, example = set[bool](), ""

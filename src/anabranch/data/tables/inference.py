@@ -11,10 +11,11 @@ import numpy as np
 import pandas as pd
 
 from anabranch.data.formats.content import Schema
-from anabranch.data.tables.cells import BOOLEANS, COMPACT, DURATION, MARKED, MONTH_FIRST, parse_cell
+from anabranch.data.tables.cells import BOOLEANS, COMPACT, DURATION, MARKED, MONTH_FIRST, convert_cells, parse_cell
 from anabranch.data.tables.dates import (
     find_day_orders,
     guess_day_first,
+    has_open_order,
     parse_compact_date,
     parse_date,
     parse_duration,
@@ -31,6 +32,7 @@ from anabranch.data.tables.numerals import (
     split_unit,
 )
 from anabranch.data.tables.schema import ColumnSchema
+from anabranch.data.tables.shapes import pick_shapes
 from anabranch.data.tables.table import Table, shorten_cell
 from anabranch.errors import DataError, flag
 
@@ -89,14 +91,18 @@ class TypeInference:
             return self._categorical(column) if is_target and not override else replace(column, dtype="bool")
         codes = "" if override else self._describe_codes(column, cells, is_target=is_target)
         if not codes:
-            if typed := self._as_marked(column, cells) or self._as_numbers(column, cells, forced=bool(override)):
+            examples = pick_shapes(list(cells)) or list(cells)
+            may_be_marked = any(remove_marks(text) != text for text in examples)
+            typed = self._as_marked(column, cells) if may_be_marked else None
+            deciding = {text: cells[text] for text in examples} if _are_alike_amounts(examples) else cells
+            if typed := typed or self._as_numbers(column, deciding, forced=bool(override)):
                 return typed
             if override:
                 raise DataError(
                     f"Found no numbers in {self.table.describe_column(column.position)} of {self.table.path}. Remove "
                     f"it from {flag('numeric')}."
                 )
-            if not is_target and (typed := self._as_dates(column, cells)):
+            if not is_target and (typed := self._as_dates(column, cells, examples)):
                 return typed
         if is_target and not codes:
             self._reject_mixed_target(column, cells)
@@ -215,8 +221,8 @@ class TypeInference:
         marks = infer_decimal_marks(split_unit(text)[0] for values in texts for text in values[:_SAMPLED_VALUES])
         return "," if marks == {","} else "." if marks or table.dtypes is not None else ""
 
-    def _as_dates(self, column: ColumnSchema, cells: dict[str, int]) -> ColumnSchema | None:
-        """Return the column as dates, or None if too many of its cells are not dates."""
+    def _as_dates(self, column: ColumnSchema, cells: dict[str, int], examples: list[str]) -> ColumnSchema | None:
+        """Return the column as dates, or None if too many of its cells are not. `examples` has each of their shapes."""
         sample = [
             parse_date(text, day_first=True) or parse_date(text, day_first=False)
             for text in islice(cells, _SAMPLED_VALUES)
@@ -224,7 +230,7 @@ class TypeInference:
         dates = list(filter(None, sample))
         if 2 * len(dates) <= len(sample):
             return None
-        orders, example = find_day_orders(cells)
+        orders, example = find_day_orders(cells if any(map(has_open_order, examples)) else ())
         day_first = min(orders) if orders else guess_day_first(example, self._table_mark if example else "")
         if orders == {False}:
             column = replace(column, notation=MONTH_FIRST)
@@ -239,6 +245,8 @@ class TypeInference:
 
     def _accept(self, column: ColumnSchema, cells: dict[str, int], *, forced: bool = False) -> ColumnSchema | None:
         """Return a column of dates or times with its stray words as missing values, or None if it has too many."""
+        if convert_cells(list(cells), column) is not None:
+            return column
         other = replace(column, day_first=not column.day_first)  # Dates in the other order are errors, not words.
         strays = [text for text in cells if parse_cell(text, column) is None and parse_cell(text, other) is None]
         return self._with_missing_words(column, cells, strays) if forced or _has_few_strays(cells, strays) else None
@@ -285,6 +293,14 @@ class TypeInference:
                 "Split it into one column per number, for example with table[column].str.split(expand=True) in "
                 f"pandas, or exclude it with {flag('ignore')}."
             )
+
+
+def _are_alike_amounts(texts: list[str]) -> bool:
+    """Return whether all `texts` are numbers with one unit and one decimal mark, so that no majority must decide."""
+    if any(parse_any_number(split_unit(text)[0]) is None for text in texts):
+        return False
+    amounts = list(map(split_unit, texts))
+    return len({unit for _, unit in amounts}) == 1 and len(infer_decimal_marks(x for x, _ in amounts)) < 2
 
 
 def _has_few_strays(cells: dict[str, int], strays: list[str]) -> bool:

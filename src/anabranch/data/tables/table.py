@@ -203,6 +203,8 @@ class Table:
 
 def merge_equal(values: Sequence[str], codes: npt.NDArray[np.int64]) -> Factors:
     """Merge equal `values`, and return the distinct ones with the renumbered `codes`."""
+    if len(set(values)) == len(values):
+        return list(values), codes
     merged, distinct = pd.factorize(np.array(values, dtype=object))
     return distinct.tolist(), merged[codes]
 
