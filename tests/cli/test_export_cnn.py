@@ -33,6 +33,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 sys.modules["anabranch"] = None  # Make importing it fail.
+torch.set_num_threads(int(sys.argv[2]))  # Another number rounds differently.
 for program in Path(sys.argv[1]).glob("*.py"):
     x = load_file(program.with_suffix(".x"))["x"]
     with torch.no_grad():
@@ -77,7 +78,8 @@ def test_printed_loading_code_reproduces_logits_without_anabranch(
         (scripts / f"{name}.py").write_text(printed[printed.index("import torch") :])
         x = make_images(name, 5).flatten(1).to(dtypes[name])
         save_file({"x": x}, scripts / f"{name}.x")
-    subprocess.run([sys.executable, "-I", "-c", RUN_WITHOUT_ANABRANCH, str(scripts)], check=True)
+    threads = str(torch.get_num_threads())
+    subprocess.run([sys.executable, "-I", "-c", RUN_WITHOUT_ANABRANCH, str(scripts), threads], check=True)
     for name in RUNS:
         actual = load_file(scripts / f"{name}.logits")["logits"]
         expected = logits(folder / name, make_images(name, 5).to(dtypes[name]))

@@ -34,7 +34,7 @@ def test_resume_accepts_moved_dataset_and_rejects_different_one(workspace: Path,
     write_data(workspace, "others.npz", x=np.zeros((60, 16), np.float32))
     message = error_message_of(capsys, 1, "train", "--resume", "runs/stopped", "--data", "others.npz")
     assert message.startswith(
-        "The dataset others.npz has changed since the run in runs/stopped started (55 examples instead of 48)"
+        "The dataset others.npz has changed since the run in runs/stopped started (different values)"
     )
     assert main(["train", "--resume", "runs/stopped", "--data", "elsewhere/mine.npz"]) == 0
     assert_same_result(Path("runs/whole"), Path("runs/stopped"))

@@ -13,9 +13,7 @@ import numpy as np
 import pytest
 import torch
 from cli_helpers import (
-    EXAMPLES,
     SIZES,
-    WIDTH,
     assert_same_result,
     checkpoints,
     error_message_of,
@@ -129,7 +127,7 @@ def test_resuming_finished_run_prints_summary_and_changes_no_files(
     first = capsys.readouterr().out.splitlines()
     before = {path: path.read_bytes() for path in (tmp_path / "run").rglob("*") if path.is_file()}
     assert resume(tmp_path / "run") == 0
-    assert capsys.readouterr().out.splitlines() == [*first[:2], *first[-7:]]
+    assert capsys.readouterr().out.splitlines() == [*first[:3], *first[-7:]]
     assert {path: path.read_bytes() for path in (tmp_path / "run").rglob("*") if path.is_file()} == before
 
 
@@ -211,7 +209,7 @@ def test_resume_is_rejected_until_modified_dataset_is_restored(
     data, out = write_data(tmp_path), tmp_path / "run"
     with interrupting_training(monkeypatch, saves=1):
         assert train(data, out) == 130
-    write_data(tmp_path, x=np.eye(EXAMPLES, WIDTH, dtype=np.float32))
+    write_data(tmp_path, x=1 - np.load(data)["x"])
     message = error_message_of(capsys, 1, "train", "--resume", str(out))
     assert message.startswith(f"The dataset {data} has changed since the run in {out} started (different values)")
     write_data(tmp_path)

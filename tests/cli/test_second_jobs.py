@@ -106,6 +106,7 @@ def test_finished_job_and_its_backup_are_kept_out_of_the_next(job):
     assert main(["join", "west.token", "old.npz", "--backup", "store"]) == 0
     assert "had already finished, so nothing is trained" in job.capsys.readouterr().err
 
+    Path("east.log").unlink()  # The first job may have waited too.
     job.start("east", *f"train old.npz {OPTIONS} --max-steps 20 --token-file east.token --min-sites 2".split())
     job.await_text("east", "Waiting for 1 more site")
     assert "pass a new --out and a new --backup" in job.run("join west.token old.npz --backup store", 2)

@@ -206,8 +206,8 @@ def test_a_run_that_read_a_bin_file_as_bytes_resumes_so(tmp_path, monkeypatch):
     assert main([*command, str(tmp_path / "new")]) == 0
     old, new = ((tmp_path / name / "data.json").read_text() for name in ("old", "new"))
     assert [(json.loads(text)["format"], json.loads(text)["examples"]) for text in (old, new)] == [
-        (12, 1120),
-        (12, 560),
+        (13, 1120),
+        (13, 560),
     ]
     assert DataRecord.from_json(new).preparation.text == TextReading(converted=True, token_files=True)
 

@@ -57,6 +57,9 @@ class Fingerprint:
 
     def difference(self, other: "Fingerprint") -> str | None:
         """Describe how `other` differs from this fingerprint, or return None if they match."""
+        has_same_total = self.examples + self.test_examples == other.examples + other.test_examples
+        if has_same_total and self.examples != other.examples:  # A stored cut holds out examples by their values.
+            return "different values"
         for name in ("examples", "test_examples", "features", "classes"):
             expected, actual = getattr(self, name), getattr(other, name)
             if expected != actual:

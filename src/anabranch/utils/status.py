@@ -111,6 +111,7 @@ def with_progress[T](items: Iterable[T], total: int, description: str) -> Iterat
 
     class Bar(tqdm):  # type: ignore[misc]
         _lock = threading.RLock()  # tqdm's own has a semaphore, which Python reports as a leak if a rank is aborted.
+        monitor_interval = 0  # Each such class would otherwise leave a thread behind.
 
     # disable=None hides the bar unless stderr is a terminal, so ranks started by mpirun never show it.
     yield from Bar(

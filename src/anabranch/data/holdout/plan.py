@@ -64,6 +64,9 @@ class HoldoutPlan:
     validation: Cut | None = None
     learned: Array | None = field(default=None, compare=False)
 
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "seed", int(self.seed))  # not a subclass that marks a default option
+
     def describe(self, name: str) -> str:
         """Return the sentence that says how the `name` set, such as "test", was chosen."""
         chosen = {
