@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import signal
 import sys
 import tempfile
 import time
@@ -17,7 +18,9 @@ QUIET = {"use_cpu": True, "optim": "sgd", "save_strategy": "no", "disable_tqdm":
 
 
 def pause(callbacks, step):
-    """Give a test the time to join the job."""
+    """Give a test the time to join the job, or stop where it asks."""
+    if step == int(os.environ.get("STOP_AT", -1)):
+        signal.raise_signal(signal.SIGTERM)
     replicas = [each.replica for each in callbacks if getattr(each, "replica", None)]
     if replicas and replicas[0].size == 1 and step >= int(os.environ.get("WAIT_AT", 10**9)):
         print("waiting", flush=True)

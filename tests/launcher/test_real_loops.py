@@ -156,13 +156,12 @@ def test_late_trainer_finds_its_place_after_unusual_epochs(start, name):
 
 
 @pytest.mark.full_only
-def test_batch_that_grows_gives_the_lone_weights_after_a_resume(start):
+@pytest.mark.parametrize("step", ["11", "12", "17"])  # the last or the first of an epoch
+def test_batch_that_grows_gives_the_lone_weights_after_a_resume(start, step):
     command = ("--", PYTHON, "real_trainers.py", "lightning+grows")
     epochs = {"EPOCHS": "12"}
     alone = start(*command[2:], "plain", place="alone", program=[PYTHON], environment=epochs)
-    first = start("host", *UNCHECKED, *command, environment=epochs | {"WAIT_AT": "13"})
-    first.await_text("waiting")
-    first.process.terminate()
+    first = start("host", *UNCHECKED, *command, environment=epochs | {"STOP_AT": step})
     first.process.wait()
     assert "resumes from" in start("host", "--try-sites", "2", *command, environment=epochs).finish()
     alone.finish()

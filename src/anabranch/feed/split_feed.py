@@ -280,12 +280,13 @@ class SplitFeed(Feed):
         stored: FirstSite | None = None,
         *,
         has_own_loop: bool = False,
+        reloads: bool = False,
     ) -> PartLoader:
         """Agree on the recipe, given the site's `proposal`, and return the loader of its part of `source`. Collective.
 
         A pass takes at most `limit` microbatches of the whole site. A trainer that keeps the first site's microbatches
         describes its `own` site, and passes the first one if its checkpoint has `stored` that. A site that
-        `has_own_loop` cannot adopt another batch.
+        `has_own_loop` cannot adopt another batch. The batch of one that `reloads` its loader may change.
         """
         self._undo.callback(source.close)
         proposal = Recipe(*self.processes.broadcast(*proposal._replace(least=self._count_least(proposal))))
@@ -313,14 +314,15 @@ class SplitFeed(Feed):
             source.rewind()
             order = JobOrder(source, recipe, limit, self.notes)
         counts_data = self._describe_data(source, recipe, own_checksum)
-        self._first_microbatch = source.microbatch
+        self._first_microbatch = self._recall_first_microbatch(source) if reloads else source.microbatch
+        has_changed = self._first_microbatch != source.microbatch
         unit = "microbatches" if source.is_collated else "examples"
         text = f"The sites split each batch of {recipe.batch:,} {unit} by their speeds."
         if order.is_reshuffled:
             text += " They shuffle in an order of their own, which changes the result as another seed would."
         if source.is_opaque:
             text += " This loader does not show its examples, so each site loads the whole batch, and keeps its part."
-        if recipe.batch != proposal.batch:
+        if recipe.batch != proposal.batch and not has_changed:
             text += f" That is the first site's batch, in place of this one's {proposal.batch:,}."
         if own_checksum != recipe.checksum % SEEDS:
             text += (
@@ -330,15 +332,15 @@ class SplitFeed(Feed):
             text += " Each site counts by the size of its data." if counts_data else ""
             text += f" If that is not intended, give it the first site's data. {_OTHER_DATA_CAUSES}"
         self._say(text)
-        if is_resumed and self.first and (earlier := self.notes.list_texts(self._first_topic).get("", "")).isdecimal():
-            self._first_microbatch = int(earlier)
-            return self.open_further(source, limit=limit)
-        return self._make_loader(order)
+        return self.open_further(source, limit=limit) if has_changed else self._make_loader(order)
 
-    @property
-    def _first_topic(self) -> str:
-        """The topic of the note on this site's first microbatch. A trainer resumes with its present epoch's loader."""
-        return f"microbatch of {self._sites.membership.name if self._sites else ''}"
+    def _recall_first_microbatch(self, source: ExampleSource) -> int:
+        """Return the microbatch with which this site has begun. A trainer resumes with its present epoch's `source`."""
+        topic = f"microbatch of {self._sites.membership.name if self._sites else ''}"
+        earlier = self.notes.list_texts(topic).get("", "")
+        microbatch = int(earlier) if earlier.isdecimal() and not self._is_first_step else source.microbatch
+        self.notes.post(topic, "", str(microbatch))
+        return microbatch
 
     @property
     def _has_batch_statistics(self) -> bool:
@@ -436,8 +438,6 @@ class SplitFeed(Feed):
     def open_further(self, source: ExampleSource, number: int = 0, limit: int | None = None) -> PartLoader:
         """Like `open`, for a loader that replaces the first, or for another with that `number`."""
         assert self.recipe is not None
-        if self._sites and self.first and source.microbatch != self._first_microbatch:
-            self.notes.post(self._first_topic, "", str(self._first_microbatch))
         recipe = self.recipe._replace(
             batch=max(1, self.recipe.batch * source.microbatch // self._first_microbatch),
             microbatch=max(1, self.recipe.microbatch * source.microbatch // self._first_microbatch),

@@ -301,6 +301,7 @@ class LoopProgress:
 
     def begin_batch(self) -> None:
         """Note that the loop is about to get a batch."""
+        self.take_received()  # A site that has rejoined in its last step needs the job's order for this batch.
         self._sees_batches = True
         self._is_in_step = True
         self.separate_noise(self.steps)

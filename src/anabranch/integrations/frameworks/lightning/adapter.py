@@ -96,10 +96,14 @@ class LightningAdapter(Adapter):
     def take_share(self, attachment: Attachment, job: JoinedTrainer, feed: SplitFeed) -> None:
         assert self._split is not None
         self._split.take_share(attachment, job, feed)
-        if self._first_pass and feed.notes.is_writer and self._split.draws_order:
-            self._first_pass.undo()
+        first_pass = self._first_pass
+        drawn = torch.get_rng_state()
+        if first_pass and feed.notes.is_writer and self._split.draws_order:
+            first_pass.undo()
         if self.resumes:  # A validation that was due at the checkpoint draws before the next pass.
             feed.notes.note_restored_torch(torch.get_rng_state())
+        if first_pass and first_pass.is_reload:  # So does a reload.
+            torch.set_rng_state(drawn)
 
     def follow_job(self, attachment: Attachment, job: JoinedTrainer) -> None:
         LightningSite(attachment, job, self._evaluator, self._trainer, self._split)

@@ -30,18 +30,27 @@ from anabranch.utils import framework_compat as compat
 
 
 class FirstPass:
-    """The random state with which `trainer` begins a pass over its loader, which it does before it tells a callback."""
+    """The random state with which `trainer` begins a pass over its loader, which it does before it tells a callback.
+
+    Attributes:
+        undo: Function that restores that state.
+        is_reload: Whether the trainer would have begun this pass also without a resume, to reload for a new epoch.
+    """
 
     def __init__(self, trainer: Any) -> None:
         loop = trainer.fit_loop
         load = getattr(loop, compat.BEFORE_FIRST_PASS)
         self.undo: Callable[[], None] = lambda: None
+        self.is_reload = False
 
         def load_and_note() -> None:
             delattr(loop, compat.BEFORE_FIRST_PASS)
             load()
             state = PassState(compat.get_loaders(loop).flattened, is_plain=False)
             self.undo = partial(state.adopt, state.describe())
+            epochs = loop.epoch_progress.current
+            period = trainer.reload_dataloaders_every_n_epochs
+            self.is_reload = bool(period and 0 < epochs.ready == epochs.processed and not epochs.ready % period)
 
         setattr(loop, compat.BEFORE_FIRST_PASS, load_and_note)
 
@@ -78,7 +87,8 @@ class LightningSplit:
         self.start = EpochStart(feed.notes)
         self.start.follow(attachment.replica.steps)
         this_site = FirstSite(processes=trainer.world_size)
-        self._loader = feed.open(self._source, self._own, self._find_limit(), this_site, job.stored_first)
+        limit = self._find_limit()
+        self._loader = feed.open(self._source, self._own, limit, this_site, job.stored_first, reloads=job.is_open)
         attachment.undo.callback(lambda: self._loader.close())
         self._losses = LightningLosses(attachment, trainer, feed.weights)
         feed.check_parts(self._losses)
