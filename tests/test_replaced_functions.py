@@ -68,6 +68,7 @@ OTHERS = {
     "comm/simulated/world.py: scheduler.on_death",
     "comm/simulated/world.py: scheduler.on_stop",
     "launcher/coordinator.py: server.read_tunnel",
+    "sites/transport/relay/tickets.py: context.sni_callback",
     "data/tables/delimited.py: table.read_text",
     "experiments/process.py: sys.argv",
     "feed/shuffler.py: stream.set_epoch",

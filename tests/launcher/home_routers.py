@@ -1,68 +1,23 @@
 """Two homes behind emulated routers: `home_routers.py FOLDER SCENARIO HOST_ROUTER FRIEND_ROUTER`.
 
-Its test runs this in an empty network namespace, which is then the internet, and has the relay. A router is `home`,
-`double` (behind a carrier's NAT), `symmetric` (a new port for each destination) or `noudp`.
+Its test runs this in an empty network namespace. `routers.py` names the kinds of routers.
 """
 
 import json
 import os
+import re
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 from launched import HERE, PYTHON, Run
+from routers import RELAY, RELAY_URL, build_home, build_internet, describe_home, shell, start_relay
 from site_threads import wait_until
 
 folder, scenario, *kinds = sys.argv[1:]
-assert not subprocess.check_output(["ip", "address", "show", "up"]), "iroh must have no way out."
-for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
-    del os.environ[name]
-os.environ["ANABRANCH_TEST_RIG"] = "1"
 os.chdir(folder)
-RELAY = "198.18.0.1"
-OPTIONS = ("--no-check", "--relay", f"http://{RELAY}:3340")
-
-
-def shell(*lines):
-    subprocess.run(["sh", "-ec", "\n".join(lines)], check=True)
-
-
-def plug(name, owner, network, number=2):
-    """Make the namespace `name`, with a link to the bridge of the namespace `owner`, or of this one."""
-    shell(
-        f"ip netns add {name}",
-        f"ip {owner and f'-n {owner}'} link add {name} master lan up type veth peer wan netns {name}",
-        f"ip -n {name} addr add {network}.{number}/24 dev wan; ip -n {name} link set wan up",
-        f"ip -n {name} link set lo up; ip -n {name} route add default via {network}.1",
-    )
-
-
-def route(name, network, kind):
-    rules = f"""table ip router {{
-        chain nat {{ type nat hook postrouting priority 100
-            oifname wan masquerade {"fully-random" * (kind == "symmetric")}; }}
-        chain own {{ type filter hook input priority 0; iifname wan ct state new drop; }}
-        chain through {{ type filter hook forward priority 0; {"meta l4proto udp drop;" * (kind == "noudp")} }}
-    }}"""
-    shell(
-        f"ip -n {name} link add lan up type bridge; ip -n {name} addr add {network}.1/24 dev lan",
-        f"ip netns exec {name} sh -c 'echo 1 > /proc/sys/net/ipv4/ip_forward'",
-        f"echo '{rules}' | ip netns exec {name} nft -f -",
-    )
-
-
-def build_home(site, number, kind):
-    outer = f"{site}-outer"
-    plug(outer, "", "198.18.0", number)
-    Path(f"{site}.address").write_text(f"198.18.0.{number}")
-    if kind == "double":
-        route(outer, "100.64.0", kind)
-        plug(f"{site}-inner", outer, "100.64.0")
-        outer = f"{site}-inner"
-    route(outer, f"192.168.{number}", kind)
-    plug(site, outer, f"192.168.{number}")
+OPTIONS = ("--no-check", "--relay", RELAY_URL)
 
 
 def move(site, number):
@@ -73,12 +28,9 @@ def move(site, number):
 
 
 def start(site, *words):
-    environment = {"ANABRANCH_TEST_PUBLIC_ADDRESS": str(Path(f"{site}.address").resolve())}
-    return Run(Path(site).resolve(), ["ip", "netns", "exec", site, PYTHON, "-m", "anabranch", *words], environment)
-
-
-def start_relay():
-    return subprocess.Popen([PYTHON, HERE / "iroh_relay.py", RELAY, "3340"])
+    return Run(
+        Path(site).resolve(), ["ip", "netns", "exec", site, PYTHON, "-m", "anabranch", *words], describe_home(site)
+    )
 
 
 def start_job(kind):
@@ -130,6 +82,30 @@ def survive():
     compare(alone, host, friend)
 
 
+def take_over():
+    Path("hold-host").write_text("8")
+    _, host, friend = start_job("loop")
+    wait_until(lambda: [*Path("friend").rglob("step-7")], 200)
+    host.kill()
+    friend.process.terminate()
+    friend.process.wait()
+    words = re.search(r"\n  anabranch (host --take-over .*)", friend.output)[1].split()
+    Path("site.token").write_text(start("friend", *words, "--invite", "1", "--start-sites", "2").read_token())
+    assert "through a tunnel" in start("host", "doctor", "../site.token").finish()
+
+
+def lend():
+    Path("host").mkdir()
+    shutil.copy(HERE / "publishing_trainers.py", "host")
+    token = start("host", "invite", "west", "--lasting", *OPTIONS[1:]).finish().strip()
+    friend = start("friend", "join", token, "--yes")
+    for number in (1, 2):
+        command = ("python", "publishing_trainers.py", "loop", "1")
+        start("host", "host", "--new", "--no-check", "--start-sites", "2", "--", *command).finish()
+        friend.await_text("The job has finished. Its results", number)
+    friend.process.terminate()
+
+
 def diagnose():
     relays[-1].kill()
     host = start("host", "host", *OPTIONS, "--", "sleep", "300")
@@ -160,10 +136,7 @@ def diagnose():
     assert 0 < len(lines) < 10_000
 
 
-shell(
-    "mount -t tmpfs none /run; ip link set lo up",
-    f"ip link add lan up type bridge; ip addr add {RELAY}/24 dev lan",
-)
+build_internet()
 build_home("host", 10, kinds[0])
 build_home("friend", 11, kinds[1])
 relays = [start_relay()]

@@ -18,7 +18,7 @@ PYTHON = sys.executable
 
 
 class Run:
-    def __init__(self, folder, arguments, environment=None):
+    def __init__(self, folder, arguments, environment=None, stdin=subprocess.DEVNULL):
         folder.mkdir(exist_ok=True)
         self.folder = folder
         self._log = folder / f"run-{len([*folder.glob('run-*.log')])}.log"
@@ -26,7 +26,7 @@ class Run:
         variables = os.environ | {"OMP_NUM_THREADS": "1", "PATH": path, "HF_HUB_OFFLINE": "1", **(environment or {})}
         with self._log.open("w") as log:
             self.process = subprocess.Popen(
-                list(map(str, arguments)), stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=folder, env=variables
+                list(map(str, arguments)), stdin=stdin, stdout=log, stderr=log, cwd=folder, env=variables
             )
 
     @property

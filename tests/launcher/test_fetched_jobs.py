@@ -5,6 +5,7 @@ import hashlib
 import io
 import json
 import os
+import re
 import shutil
 import socket
 import sys
@@ -15,9 +16,12 @@ from types import SimpleNamespace
 
 import pytest
 from launched import PYTHON, UNCHECKED, make_starter
+from site_threads import wait_until
 
 from anabranch.cli.main import main
+from anabranch.cli.status import format_status
 from anabranch.launcher import download
+from anabranch.launcher.failures import Failure, advise_host
 from anabranch.launcher.fetching import is_only_data
 from anabranch.launcher.folder import SiteFolder
 from anabranch.sites import (
@@ -37,6 +41,7 @@ from anabranch.sites import (
 )
 from anabranch.sites.transport.relay import messages
 from anabranch.sites.transport.relay.dialer import open_websocket
+from anabranch.sites.transport.relay.pages import render_page
 from anabranch.training.run_directory import RunDirectory
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform == "win32", reason="uses links")]
@@ -131,11 +136,51 @@ def test_arguments_reach_no_shell_and_are_shown_as_text(host, join):
     assert not list(Path().rglob("injected"))
 
 
-def test_failure_points_to_send_and_other_libraries_get_a_pip_command(host, join):
-    host.offer({"job.py": b"import helper"}, versions={"torch": "1.0", "evil": "1.0", "trl": "1; touch injected"})
-    output = join("--yes", code=1)
-    assert "--send PATH" in output
-    assert " -m pip install torch==1.0\n" in output
+def test_missing_and_differing_packages_are_named_and_yes_installs_none(host, join):
+    versions = {"torch": "1.0", "made-up": "1.0", "numpy": "1.0", "pytest": pytest.__version__, "trl": "1; touch a"}
+    host.offer(versions=versions | {"fork": "2"}, unindexed=["fork"])
+    output = join("--yes")
+    listed = re.findall(r"^  (\S+) (\S+) \((\w+)", output, re.MULTILINE)
+    assert listed == [("made-up", "1.0", "missing"), ("numpy", "1.0", "here"), ("fork", "2", "missing")]
+    assert (host.site.files / "ran.json").exists()
+    assert not Path(".anabranch/environments").exists()
+
+
+@pytest.mark.parametrize(
+    ("script", "line", "advice"),
+    [
+        (
+            "open('table.csv')",
+            "FileNotFoundError: [Errno 2] No such file or directory: 'table.csv'",
+            "--send table.csv",
+        ),
+        ("import helper", "ModuleNotFoundError: No module named 'helper'", "--send helper.py"),
+        ("import made_up", "ModuleNotFoundError: No module named 'made_up'", "lacks a package"),
+        ("raise MemoryError", "MemoryError", "memory seems too small"),
+        ("raise ValueError('a\\nhf_' + 'x' * 34)", "ValueError: a (a secret)", "whole error"),
+        ("raise SystemExit(1)", "The command has ended with the code 1.", "whole error"),
+    ],
+)
+def test_host_gets_the_line_of_an_error_and_advice_that_fits_it(script, line, advice, host, join, monkeypatch):
+    host.offer({"job.py": script.encode()})
+    assert ("--send" in join("--yes", code=1)) == ("open" in script)
+    monkeypatch.chdir(host.folder)
+    for name in ("table.csv", "helper.py"):
+        Path(name).touch()
+    failure = Failure.parse(host.server.reports.mismatches["west"])
+    assert failure.line == line
+    assert advice in advise_host(failure)
+    assert ("--send" in advise_host(failure)) == ("--send" in advice)
+
+
+def test_status_and_page_show_a_failure_as_plain_text_until_the_site_returns(host, join):
+    host.offer()
+    host.server.reports.failures["west"] = "\x1b[2J<b>"
+    wait_until(lambda: "failures" in host.server.status["relay"])
+    assert "The site west has failed: \\x1b[2J<b>" in format_status(host.server.status)
+    assert "has failed: \\x1b[2J&lt;b&gt;" in render_page(host.server.status)
+    join("--yes")
+    assert not host.server.reports.failures
 
 
 @pytest.mark.parametrize(

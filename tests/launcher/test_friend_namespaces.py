@@ -71,6 +71,7 @@ def test_friend_in_an_empty_folder_ends_with_the_hosts_weights(network, job, tmp
             pytest.param(words, marks=pytest.mark.full_only)
             for words in ("train double double", "train home symmetric", "train home noudp", "survive home home")
         ),
+        *(pytest.param(f"{scenario} home home", marks=pytest.mark.full_only) for scenario in ("lend", "take_over")),
         "diagnose home home",
     ],
 )

@@ -108,7 +108,7 @@ def test_relay_is_limited_by_its_link_and_by_its_capacity():
         return pytest.approx(make_plan("diloco --every 30", **job | options).rows[0].step_seconds, rel=1e-3)
 
     assert measure(2, 12e6, coordinator=RELAY).expected == measure(2, 12e6)
-    assert measure(4, 12e6, coordinator=RELAY).expected == measure(4, 12e6 / 3)
+    assert measure(4, 12e6, coordinator=RELAY).expected == measure(4, 12e6 * 1.5 / 3)  # 3 updates for 1.5
     assert measure(4, 12e6, coordinator=RELAY, coordinator_bandwidth=24e6).expected == measure(4, 6e6)
     assert measure(2, 1e9, workers=4, gpus=32, coordinator=RELAY, coordinator_bandwidth=24e6).expected == measure(
         4, 6e6
@@ -126,7 +126,7 @@ def test_verdict_says_when_the_direct_path_is_needed():
 
 @pytest.mark.parametrize(
     ("options", "exits"),
-    [({}, 1), ({"coordinator": RELAY}, 1.5), ({"coordinator": RELAY, "coordinator_bandwidth": 1e9}, 2)],
+    [({}, 1), ({"coordinator": RELAY}, 1), ({"coordinator": RELAY, "coordinator_bandwidth": 1e9}, 2)],
 )
 def test_cost_includes_the_traffic_that_leaves_the_sites(options, exits):
     plan = make_plan("diloco --every 100", sites=4, price=2, egress_price=0.1, **options)

@@ -84,7 +84,7 @@ def test_token_with_an_address_has_version_2_and_stays_out_of_messages():
     assert [Token.parse(token.reveal(), "It") for token in (old, new)] == [old, new]
     assert old.secret not in str(UsageError(f"No file {new.reveal()}"))
     with pytest.raises(UsageError, match="newer release"):
-        Token.parse(new.reveal().replace("anabranch2", "anabranch5"), "It")
+        Token.parse(new.reveal().replace("anabranch2", "anabranch6"), "It")
 
 
 def expect_refusal(client, message):

@@ -9,18 +9,22 @@ from typing import Annotated
 import tyro
 
 from anabranch.errors import StorageError, UsageError
-from anabranch.launcher.folder import JobFolder
+from anabranch.launcher.folder import LASTING_KEYS, JobFolder
 from anabranch.launcher.jobs import find_meant_job
+from anabranch.launcher.lasting import invite_for_all_jobs
 from anabranch.sites.transport.addresses import check_address
 from anabranch.sites.transport.relay.keys import DEFAULT_KEYS, KeyFolder, check_name
-from anabranch.utils.command_line import parse_options
+from anabranch.sites.transport.relay.tokens import Token, check_relay_url
+from anabranch.utils.command_line import NOT_NEGATABLE, parse_options
 from anabranch.utils.formatting import shell_quote
+from anabranch.utils.launch_info import HOST
 from anabranch.utils.notices import notice
 from anabranch.utils.platforms import make_file_private
 
 DESCRIPTION = """\
 The token is printed once, and the coordinator keeps only its hash. Send it as you would a password. It works at once,
-also while the coordinator runs, and until `anabranch revoke NAME`.
+also while the coordinator runs, and until `anabranch revoke NAME`. With --lasting, it opens all jobs of this folder's
+`anabranch host`, and `anabranch join` waits for each.
 """
 
 
@@ -38,6 +42,12 @@ class Arguments:
     """Address at which this site reaches the coordinator. The token then holds it, and the site needs no --join."""
     job: Annotated[int | None, tyro.conf.arg(metavar="N")] = None
     """The number of the job of `anabranch host`, if this folder has several. Default: the running one."""
+    lasting: Annotated[bool, NOT_NEGATABLE] = False
+    """Make a token for all jobs of `anabranch host` in this folder, also before the first. They then keep one port."""
+    internet: Annotated[bool, NOT_NEGATABLE] = False
+    """With --lasting, let the token work from any network, as `anabranch host --internet` does for one job."""
+    relay: Annotated[str | None, tyro.conf.arg(metavar="URL")] = None
+    """Like --internet, with your own relay of iroh."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -45,14 +55,7 @@ def main(arguments: Sequence[str]) -> int:
     options = parse_options(Arguments, arguments, "anabranch invite", DESCRIPTION)
     check_name(options.name)
     address = None if options.address is None else check_address(options.address)
-    keys, job = find_keys(options.keys, options.job)
-    if keys.prepare():
-        notice(f"Created new keys in {keys.path}. Start the coordinator with --keys {shell_quote(keys.path)}.")
-    if any(each.name == options.name for each in keys.list_invitations()):
-        notice(f"{options.name} already has a token, which stays valid. `anabranch revoke` ends all tokens of a name.")
-    token = dataclasses.replace(keys.invite(options.name, is_read_only=options.read_only), address=address)
-    if job and (place := address or job.read().invited_address):
-        token = dataclasses.replace(token.with_hosts(place), tunnel=keys.find_tunnel(job.read().relay))
+    token = _invite_for_all_jobs(options, address) if options.lasting else _invite(options, address)
     make_file_private(sys.stdout)
     try:
         sys.stdout.write(f"{token.reveal()}\n")
@@ -60,6 +63,35 @@ def main(arguments: Sequence[str]) -> int:
     except OSError as error:
         raise StorageError(f"Cannot write the token: {error.strerror}. Make room, and run the command again.") from None
     return 0
+
+
+def _invite_for_all_jobs(options: Arguments, address: str | None) -> Token:
+    others = {"--keys": options.keys is not None, "--job": options.job is not None, "--read-only": options.read_only}
+    if flag := next((flag for flag, is_passed in others.items() if is_passed), None):
+        raise UsageError(f"--lasting cannot be combined with {flag}. Remove one of them.")
+    if options.name == HOST:
+        raise UsageError(f"The name {HOST} is that of this folder's own site. Choose another.")
+    relay = check_relay_url(options.relay) if options.relay is not None else "" if options.internet else None
+    _note_earlier_token(LASTING_KEYS, options.name)
+    return invite_for_all_jobs(options.name, address, relay)
+
+
+def _note_earlier_token(keys: KeyFolder, name: str) -> None:
+    if keys.has_name(name):
+        notice(f"{name} already has a token, which stays valid. `anabranch revoke` ends all tokens of a name.")
+
+
+def _invite(options: Arguments, address: str | None) -> Token:
+    if options.internet or options.relay is not None:
+        raise UsageError("--internet and --relay need --lasting here. For one job, pass them to `anabranch host`.")
+    keys, job = find_keys(options.keys, options.job)
+    if keys.prepare():
+        notice(f"Created new keys in {keys.path}. Start the coordinator with --keys {shell_quote(keys.path)}.")
+    _note_earlier_token(keys, options.name)
+    token = dataclasses.replace(keys.invite(options.name, is_read_only=options.read_only), address=address)
+    if job and (place := address or job.read().invited_address):
+        token = dataclasses.replace(token.with_hosts(place), tunnel=keys.find_tunnel(job.read().relay))
+    return token
 
 
 def find_keys(folder: str | None, number: int | None) -> tuple[KeyFolder, JobFolder | None]:
@@ -74,7 +106,7 @@ def find_keys(folder: str | None, number: int | None) -> tuple[KeyFolder, JobFol
     if job is None:
         raise UsageError(
             "--keys is missing. Pass the directory that `anabranch coordinator --keys` uses, or run this in the folder "
-            "of `anabranch host` or `anabranch coordinator`."
+            "of `anabranch host` or `anabranch coordinator`. Before a folder's first job, `invite` needs --lasting."
         )
     if job.read().token_file:
         raise UsageError("This folder's job uses a coordinator that runs elsewhere. Run this there, with its --keys.")

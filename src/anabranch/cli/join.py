@@ -1,6 +1,7 @@
 """`anabranch join`: train as another site of a job, with a command of the user or with `train`."""
 
 import shutil
+import sys
 from collections.abc import Sequence
 from functools import partial
 from itertools import pairwise, takewhile
@@ -9,15 +10,19 @@ from typing import TYPE_CHECKING
 
 from anabranch.cli.command_split import check_dashes, has_command, split_command
 from anabranch.errors import UsageError
+from anabranch.launcher.command import check_command
 from anabranch.launcher.join import (
+    TRAIN,
     JoinOptions,
     is_token,
     join_job,
     join_offered_job,
+    join_with_command,
     keep_token,
     read_addressed_token,
     read_hosted_token,
 )
+from anabranch.launcher.staying import join_all_jobs
 from anabranch.utils.command_options import parse_plain_options
 
 if TYPE_CHECKING:
@@ -34,10 +39,11 @@ shards the model over the processes of torchrun. It takes the options of `anabra
 directory, or --model if the job's is a local folder or your own code.
 
 With only a token from `anabranch host`, it fetches that job's command and files. It asks before it runs anything but
-`anabranch train` on data, unless it gets --yes. With a command after two dashes, it runs that as the site. For the
-options of these forms, run `anabranch join --help --`.
+`anabranch train` on data, unless it gets --yes, and before it installs packages, unless it gets --install. With a
+command after two dashes, it runs that as the site. With a lasting token, it stays for all jobs of the host, until
+Ctrl-C. For the options of these forms, run `anabranch join --help --`.
 """
-_SWITCHES = ("--yes", "--new", "--allow-other-steps")
+_SWITCHES = ("--yes", "--install", "--new", "--allow-other-steps")
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -56,16 +62,24 @@ def main(arguments: Sequence[str]) -> int:
     if has_command("join", arguments):
         flags, command = split_command(others)
         options = parse_plain_options(JoinOptions, flags, "anabranch join", COMMAND_DESCRIPTION)
+        check_command(command, "anabranch join TOKEN")
+        if (token := read_hosted_token(arguments[0])) and token.is_lasting:
+            return join_all_jobs(token, options, partial(join_with_command, command=command), runs_offer=False)
         return join_job(arguments[0], options, command)
     check_dashes(_find_command(others), "anabranch join TOKEN")
     token = None if "--help" in others else read_hosted_token(arguments[0])
     of_launcher, of_train = _split_options(others)
     if token is None and "--help" not in others and any(word in _SWITCHES for word in others):
         read_addressed_token(arguments[0])  # `train` would blame the switch for a damaged token.
-    if token is None or (of_train and _names_data(of_train)):
+    has_data = token is not None and bool(of_train) and _names_data(of_train)
+    if token is None or (has_data and not token.is_lasting):
         return _train(others, [*arguments[:1]])
     options = parse_plain_options(JoinOptions, of_launcher, "anabranch join", DESCRIPTION)
-    return join_offered_job(token, options, partial(_train, of_train, is_new=options.new), needs_data=bool(of_train))
+    if has_data:
+        command = [sys.executable, *TRAIN, *of_train]
+        return join_all_jobs(token, options, partial(join_with_command, command=command), runs_offer=False)
+    join = partial(join_offered_job, train=partial(_train, of_train, is_new=options.new), own_arguments=of_train)
+    return join_all_jobs(token, options, join, runs_offer=True) if token.is_lasting else join(token, options)
 
 
 def _is_positional(word: str) -> bool:

@@ -30,6 +30,7 @@ from anabranch.utils.launch_info import (
     detach_from_slurm_step,
     get_launcher_rank,
     ignoring_launcher,
+    is_hosted,
 )
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import Notice
@@ -210,6 +211,10 @@ def _fail(error: AnabranchError, *, agreed: bool = True) -> int:
     The other ranks are aborted, unless all of them are already stopping.
     """
     record_failure(error)
+    if is_hosted():
+        from anabranch.hosted.site import HostedSite
+
+        HostedSite.read().leave_error(str(error))
     rank = get_launcher_rank()
     agreed = agreed and isinstance(error, Interrupted) and error.agreed
     if rank > 0 and agreed:

@@ -7,13 +7,16 @@ from typing import Annotated
 import tyro
 
 from anabranch.cli.invite import find_keys
+from anabranch.errors import UsageError
+from anabranch.launcher.folder import LASTING_KEYS, JobFolder
+from anabranch.launcher.lasting import revoke_for_all_jobs
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import format_count
 from anabranch.utils.output import print_wrapped
 
 DESCRIPTION = """\
 A running coordinator closes the site's connections within a second, and the other sites continue without it. The site
-keeps the weights that it has already received.
+keeps the weights that it has already received. A lasting token ends for all jobs.
 """
 
 
@@ -32,7 +35,12 @@ class Arguments:
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch revoke` with the command-line `arguments`, and return 0."""
     options = parse_options(Arguments, arguments, "anabranch revoke", DESCRIPTION)
-    keys, _ = find_keys(options.keys, options.job)
-    count = keys.revoke(options.name)
+    has_only_lasting = LASTING_KEYS.certificate.exists() and not JobFolder.list_all()
+    if options.keys is None and (has_only_lasting or LASTING_KEYS.has_name(options.name)):
+        if options.job is not None:
+            raise UsageError(f"{options.name} has a lasting token, which ends only for all jobs. Remove --job.")
+        count = revoke_for_all_jobs(options.name)
+    else:
+        count = find_keys(options.keys, options.job)[0].revoke(options.name)
     print_wrapped(f"Revoked {format_count(count, 'token')} of {options.name}.")
     return 0

@@ -27,6 +27,7 @@ from anabranch.sites.monitoring.monitor import (
     tabulate_sites,
 )
 from anabranch.sites.transport.relay.dialer import DialError, fetch_status
+from anabranch.sites.transport.relay.pages import list_failures
 from anabranch.sites.transport.relay.reaching import find_token_address
 from anabranch.sites.transport.relay.tokens import TOKEN, Relay, find_relay, is_token_file
 from anabranch.sites.transport.tunnel.control import describe_path
@@ -72,6 +73,8 @@ def main(arguments: Sequence[str]) -> int:
     is_guest = running and not any(job.is_running() for job in JobFolder.list_all())
     if is_bare and not is_guest and (job := find_meant_job(options.job)):
         return _print_status(_fetch_from_host(job), options)
+    if not running and any(map(SiteFolder.is_staying, sites)):
+        raise CommunicationError("This folder's `anabranch join` waits for the host's next job.")
     if sites:
         site = _choose_site(running or sites)
         if site.read_seeds() or site.files.exists():  # Only a job of `host` has these.
@@ -167,6 +170,8 @@ def format_status(status: Status) -> Iterator[str]:
         yield from _format_table([[*map(escape_unprintable, row)] for row in zip(*columns, strict=True)])
         if advice := describe_batches(status.get("balanced_batches", {})):
             yield from wrap_lines(escape_unprintable(advice), COLUMNS)
+    for line in list_failures(status):
+        yield from wrap_lines(escape_unprintable(line), COLUMNS)
     for name, path in status.get("relay", {}).get("paths", {}).items():
         yield from wrap_lines(escape_unprintable(describe_path(name, path, status["relay"]["url"])), COLUMNS)
     if losses := status["losses"]:

@@ -29,7 +29,7 @@ Access them through the functions in this module, which apply the defaults. A wr
 import enum
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
-from typing import Literal, NamedTuple, NoReturn, Protocol, cast, runtime_checkable
+from typing import Any, Literal, NamedTuple, NoReturn, Protocol, cast, runtime_checkable
 
 from torch import Tensor
 
@@ -346,6 +346,12 @@ def sums_in_background(comm: Communicator) -> bool:
 def has_long_link(comm: Communicator) -> bool:
     """Return whether round trips are slow, so that receives should start long before their messages are sent."""
     return bool(getattr(comm, "has_long_link", False))
+
+
+def list_servers(link: Any) -> list[int]:
+    """Return the ranks that each reduce a chunk of a tensor: the center of `link` if it has one, and otherwise all."""
+    center = getattr(link, "center", None)
+    return list(range(link.size)) if center is None else [center]
 
 
 def get_link_usage(comm: Communicator) -> LinkUsage | None:

@@ -2,7 +2,8 @@
 
 A tensor travels in pieces, and many pieces are in flight at once. Two ranks send each other whole pieces, so a sum
 takes one round trip beside its transfer. With more ranks, each reduces one chunk of every piece and sends it back
-while later pieces arrive, which adds half a round trip. The rows are reduced in rank order, as on any other link.
+while later pieces arrive, which adds half a round trip. If all messages pass one rank's link, that rank reduces all.
+The rows are reduced in rank order, as on any other link.
 """
 
 import math
@@ -15,7 +16,7 @@ from collections import deque
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import ChainedRequest, LinkUsage, Op, Request, RequestGroup
+from anabranch.comm.base import ChainedRequest, LinkUsage, Op, Request, RequestGroup, list_servers
 from anabranch.comm.chain import Channel
 from anabranch.comm.reduce import compute_chunks, reduce_in_order
 from anabranch.errors import UsageError
@@ -118,6 +119,7 @@ class LongLink(ABC):
 
     has_long_link = True  # so that a `BucketedMean` can use it in place of a communicator
     can_poll = False  # whether it costs nothing to ask if a request is done
+    center: int | None = None  # the rank whose own link all messages cross, and which therefore reduces all chunks
 
     def __init__(self, rank: int, size: int, connections: int, round_trip: float, meter: LinkMeter) -> None:
         self.rank, self.size, self.connections, self.round_trip = rank, size, connections, round_trip
@@ -228,21 +230,27 @@ class _Piece:
     def __init__(self, channel: Channel, x: Tensor) -> None:
         self._channel, self._is_pair = channel, channel.size == 2
         # Each rank starts with its neighbor, so that the ranks do not all send to the same peer at once.
-        self._peers = [(channel.rank + step) % channel.size for step in range(1, channel.size)]
-        self._chunks = [x, x] if self._is_pair else x.split_with_sizes(compute_chunks(len(x), channel.size)[0])
-        chunk = self._chunks[channel.rank]
-        self._rows = [chunk if rank == channel.rank else torch.empty_like(chunk) for rank in range(channel.size)]
-        self._requests = [channel.irecv(self._rows[rank], rank, _ROWS) for rank in self._peers]
+        peers = [(channel.rank + step) % channel.size for step in range(1, channel.size)]
+        servers = list_servers(channel)
+        chunks = [x, x] if self._is_pair else x.split_with_sizes(compute_chunks(len(x), len(servers))[0])
+        self._chunks = dict(zip(servers, chunks, strict=True))
+        self._servers = [rank for rank in peers if rank in servers]
+        self._clients = peers if channel.rank in servers else []
+        self._rows = {rank: torch.empty_like(self._chunks[channel.rank]) for rank in self._clients}
+        self._requests = [channel.irecv(row, rank, _ROWS) for rank, row in self._rows.items()]
         # A result can arrive only after its chunk has been sent, so it is received in place.
-        servers = () if self._is_pair else self._peers
-        self._results = [channel.irecv(self._chunks[rank], rank, _RESULT) for rank in servers]
+        self._results = [channel.irecv(self._chunks[r], r, _RESULT) for r in self._servers if not self._is_pair]
 
     def send(self) -> None:
-        self._requests += [self._channel.isend(self._chunks[rank], rank, _ROWS) for rank in self._peers]
+        self._requests += [self._channel.isend(self._chunks[rank], rank, _ROWS) for rank in self._servers]
 
     def reduce(self, op: Op) -> list[Request]:
-        """Reduce this rank's chunk once its rows have arrived, and return the transfers of the results."""
+        """Reduce any chunk of this rank once its rows have arrived, and return the transfers of the results."""
+        channel = self._channel
         RequestGroup(self._requests).wait()
-        reduce_in_order(self._rows, op, self._rows[0])
-        chunk = self._chunks[self._channel.rank].copy_(self._rows[0])
-        return self._results + [self._channel.isend(chunk, rank, _RESULT) for rank in self._peers if not self._is_pair]
+        if (chunk := self._chunks.get(channel.rank)) is None:
+            return self._results
+        rows = [self._rows.get(rank, chunk) for rank in range(channel.size)]
+        reduce_in_order(rows, op, rows[0])
+        chunk.copy_(rows[0])
+        return self._results + [channel.isend(chunk, rank, _RESULT) for rank in self._clients if not self._is_pair]

@@ -79,7 +79,8 @@ class TimedShare:
 class Accesses(NamedTuple):
     """The paths inside its working folder that a checked command has used, and the `commands` of its processes.
 
-    A file that it has `written` before any read counts as neither `imported` nor `read`.
+    A file that it has `written` before any read counts as neither `imported` nor `read`. Its `modules` are the absolute
+    paths of imported files anywhere, and the `search_paths` those in which its processes look for packages.
     """
 
     imported: Sequence[str] = ()
@@ -87,6 +88,8 @@ class Accesses(NamedTuple):
     listed: Sequence[str] = ()
     written: Sequence[str] = ()
     commands: Sequence[Sequence[str]] = ()
+    modules: Sequence[str] = ()
+    search_paths: Sequence[str] = ()
 
     @classmethod
     def collect(cls, hosted: HostedSite) -> "Accesses":

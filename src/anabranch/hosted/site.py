@@ -58,7 +58,8 @@ _REASON = "reason"
 _REPLACED_OUTPUTS = "replaced outputs"
 _CREATED = "created"  # `boot/anabranch_files.py` writes this.
 _SEED = "ANABRANCH_SEED"  # `boot/anabranch_seeds.py` sets this.
-_VARIABLES = "variables"  # `boot/sitecustomize.py` writes this and the next.
+_VARIABLES = "variables"  # `boot/sitecustomize.py` writes this and the next two.
+_ERROR = "error"
 _MISSING = "missing"
 
 
@@ -201,6 +202,17 @@ class HostedSite:
         with suppress(FileNotFoundError):
             return Path(self.receipts, _MISSING).read_text("utf-8", "replace").splitlines()
         return []
+
+    def leave_error(self, line: str) -> None:
+        """Tell the launcher the `line` of an error that this process has already shown."""
+        with suppress(OSError), Path(self.receipts, _ERROR).open("a", encoding="utf-8", errors="replace") as file:
+            file.write(f"{' '.join(line.split())}\n")
+
+    def read_error(self) -> str:
+        """Return the last line of the first error of any process, or "". Later ones tend to follow from that."""
+        with suppress(FileNotFoundError):
+            return Path(self.receipts, _ERROR).read_text("utf-8", "replace").partition("\n")[0]
+        return ""
 
     def delete_leftovers(self) -> None:
         """Delete what a checked command has created once it trained, and what a tool has put in its output before."""

@@ -1,5 +1,6 @@
 """The one place that assembles a site, for `train`, `fit` and `spread` alike."""
 
+import os
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import NamedTuple
@@ -17,6 +18,7 @@ from anabranch.sites import (
     SiteSettings,
     make_token,
 )
+from anabranch.utils.launch_info import CENTRAL_SITE
 from anabranch.utils.notices import forget_shown_notices
 
 
@@ -56,15 +58,17 @@ def open_site(
     forget_shown_notices()
     initial_sites = []
     address = ""
+    is_central = False
     if launch:
         token = launch.token
         address = launch.address
         initial_sites = [processes.make_site_id(str(number), token) for number in range(launch.sites)]
     else:
         token = processes.broadcast_text(make_token())
+        is_central = processes.any(isinstance(coordinator, Relay) and os.environ.get(CENTRAL_SITE) == "1")
     settings = SiteSettings(
         coordinator,
-        processes.make_site_id(name, token),
+        processes.make_site_id(name, token, is_central=is_central),
         definition.settings,
         min_sites or 1,
         deadline,

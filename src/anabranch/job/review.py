@@ -57,8 +57,10 @@ class Sample(NamedTuple):
     bytes_per_second: float
 
 
-def measure_round(arrivals: Sequence[Arrival], sent: float, *, is_relayed: bool) -> Sample | None:
-    """Return what the `arrivals` tell of the round before them, in which each site has `sent` that many bytes.
+def measure_round(
+    arrivals: Sequence[Arrival], sent: float, *, is_relayed: bool, has_center: bool = False
+) -> Sample | None:
+    """Return what the `arrivals` tell of the round before them, in which the busiest site has `sent` that many bytes.
 
     An exact step without overlap waits for all of its round's processor time, which is no fault of the link.
     """
@@ -73,7 +75,8 @@ def measure_round(arrivals: Sequence[Arrival], sent: float, *, is_relayed: bool)
     vote = max(one_way, min(each.vote_seconds for each in arrivals))
     # More than two sites send the mean back, and Gloo sends only what its receiver has asked for.
     crossings = 1 + (len(arrivals) > 2) + (not is_relayed)
-    fixed = vote + crossings * (one_way + _HANDLING_SECONDS)
+    trip = max(each.round_trip for each in arrivals) / 2 if has_center else one_way  # The data pass only one link.
+    fixed = vote + crossings * (trip + _HANDLING_SECONDS)
     work = max(each.work_seconds if each.is_gradient and not each.overlap_seconds else 0.0 for each in arrivals)
     total = max(total - work, min(total, fixed))
     sending = max(total - fixed, total / 20)
@@ -151,7 +154,7 @@ class Review:
         return max(RECENT_SAMPLES, min(round(_RECENT_SECONDS / round_seconds), _MAX_SAMPLES // 4))
 
     def _predict_sending(self, bytes_per_second: float, current: Choice) -> float:
-        return count_round_bytes(self.conditions.weights, self.conditions.sites, current) / bytes_per_second
+        return self.conditions.count_bytes(current) / bytes_per_second
 
     def add_work(self, seconds: float, current: Choice) -> None:
         """Take the processor time of a round with the `current` choice."""
@@ -203,7 +206,7 @@ class Review:
         median = Sample(*map(statistics.median_low, zip(*samples, strict=True)))
         if len(samples) == 2:  # A stall can only lengthen a round.
             median = median._replace(bytes_per_second=max(each.bytes_per_second for each in samples))
-        sent = count_round_bytes(self.conditions.weights, self.conditions.sites, current)
+        sent = self.conditions.count_bytes(current)
         if self._sent:
             sending = sent / median.bytes_per_second
             hidden = max(0.0, sending - sent / self.conditions.bytes_per_second)
@@ -216,7 +219,7 @@ class Review:
     def _decide(self, samples: Sequence[Sample], current: Choice, least_gain: float) -> Choice | None:
         self.conditions = self._summarize(samples, current)
         self._hidden_latency = self.conditions.latency - statistics.median_low(each.latency for each in samples)
-        self._sent = count_round_bytes(self.conditions.weights, self.conditions.sites, current)
+        self._sent = self.conditions.count_bytes(current)
         margin = self._find_margin(current)
         self.has_chosen = True
         self._is_due = False

@@ -29,6 +29,7 @@ from anabranch.sites import (
     Arrival,
     Commit,
     Relay,
+    find_center,
     get_size,
     has_different_data,
     make_definition_error,
@@ -42,7 +43,6 @@ from anabranch.strategies.sync.choice import (
     Conditions,
     choose_probe,
     choose_trial,
-    count_round_bytes,
     guess_link,
     list_exact,
     predict_wait,
@@ -218,8 +218,11 @@ class Tuner(Chooser):
         is_exact = self.choice.is_exact
         # Trainers agree on their length only after their strategies have started.
         conditions = self._review.conditions._replace(steps=self._task.total_steps)
+        has_center = find_center(list(commit.arrivals)) is not None
         self._review.conditions = conditions._replace(
-            may_be_exact=is_exact, has_different_data=has_different_data(commit.arrivals.values())
+            may_be_exact=is_exact,
+            has_different_data=has_different_data(commit.arrivals.values()),
+            has_center=has_center,
         )
         if is_exact and not conditions.must_be_exact and DIFFERENT_WEIGHTS in self._sites.drop_reasons:
             self._reason = "because the same gradients have given them different weights"
@@ -235,7 +238,7 @@ class Tuner(Chooser):
             return None
         if self._previous != self.choice:
             return None
-        sent = count_round_bytes(self._review.conditions.weights, len(members), self.choice)
+        sent = self._review.conditions.count_bytes(self.choice)
         is_relayed = isinstance(self._sites.membership.settings.coordinator, Relay)
         arrivals = list(commit.arrivals.values())
         if is_exact:
@@ -247,7 +250,8 @@ class Tuner(Chooser):
         longest = max(each.round_seconds for each in arrivals)  # A site that has sent early shows too short a round.
         arrivals = [each._replace(round_seconds=longest) if each.was_early else each for each in arrivals]
         is_untimed = is_exact and bool(sent) and not (self._review.has_chosen or any(x.step_seconds for x in arrivals))
-        sample = measure_round(self._add_last_times(arrivals) if is_untimed else arrivals, sent, is_relayed=is_relayed)
+        arrivals = self._add_last_times(arrivals) if is_untimed else arrivals
+        sample = measure_round(arrivals, sent, is_relayed=is_relayed, has_center=has_center)
         if sample and is_exact and not sent:  # The next site may be near.
             sample = sample._replace(bytes_per_second=NEAR_BYTES_PER_SECOND)
         if sample and (work := max(each.work_seconds for each in commit.arrivals.values())):
@@ -295,7 +299,7 @@ class Tuner(Chooser):
         if self._said != self.choice and not is_expected:
             verb = "has now chosen" if self._said else "has chosen"
             self._said = self.choice
-            is_measured = count_round_bytes(conditions.weights, conditions.sites, self.choice) >= PACKET_BYTES
+            is_measured = conditions.count_bytes(self.choice) >= PACKET_BYTES
             is_measured &= conditions.bytes_per_second < _MEASURABLE_RATE
             link = f" and an effective {format_bit_rate(conditions.bytes_per_second)}" if is_measured else ""
             flags = "" if is_hosted() or self.keeps_exact else f" The settings are: --strategy {self.choice.flags}"

@@ -3,7 +3,10 @@
     host.py, join.py   the two commands, once their options are parsed
     check.py           the trial run of a command, whose other half is `check`
     sending.py         the files that `host` offers
-    fetching.py        another site's decision on that offer, with download.py and libraries.py
+    fetching.py        another site's decision on that offer, with download.py and questions.py
+    packages.py        the packages that the command imports, and environment.py their installation at another site
+    lasting.py         the tokens for all jobs of a folder, and staying.py the `join` that waits for each
+    failures.py        the report of another site's error to the host
     folder.py          the hidden folder with the jobs, keys and logs
     coordinator.py     the coordinator of `host`, and its addresses
     command.py         one running command and its tree of processes

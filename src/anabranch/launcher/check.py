@@ -17,6 +17,7 @@ from anabranch.hosted.fingerprint import Fingerprint
 from anabranch.hosted.measurements import Measurements
 from anabranch.hosted.site import HostedSite
 from anabranch.launcher.command import TICK_SECONDS, Command, Signals
+from anabranch.launcher.failures import Failure
 from anabranch.launcher.lines import ProgressLine, read_last_lines, say, show_last_lines
 from anabranch.launcher.verdict import may_begin
 
@@ -44,7 +45,7 @@ class CheckFailed(Exception):
     """The news that a checked command has ended first, and has been reported. `code` is the launcher's exit code.
 
     The failure `may_be_own` if the check itself could have caused it, so that a job would perhaps run. The command
-    `has_trained` if it has reached its first batch, and may have failed for one of the `missing` files.
+    `has_trained` if it has reached its first batch, and its `failure` has the reason.
     """
 
     def __init__(
@@ -54,14 +55,14 @@ class CheckFailed(Exception):
         is_stopped: bool = False,
         may_be_own: bool = False,
         has_trained: bool = False,
-        missing: Sequence[str] = (),
+        failure: Failure | None = None,
     ) -> None:
         super().__init__(code)
         self.code = code
         self.is_stopped = is_stopped
         self.may_be_own = may_be_own
         self.has_trained = has_trained
-        self.missing = missing
+        self.failure = failure
 
 
 def run_check(
@@ -174,7 +175,7 @@ def _explain_failure(command: Command, code: int, progress: Progress, log: Path)
         command.find_exit_code(code),
         may_be_own=is_altered or _NO_INPUT in last_line,
         has_trained=bool(progress.doing),
-        missing=command.hosted.list_missing(),
+        failure=Failure.of_command(command.hosted, code, last_line),
     )
 
 

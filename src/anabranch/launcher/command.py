@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import IO
+from typing import IO, ClassVar
 
 from anabranch.errors import UsageError
 from anabranch.hosted.site import NOT_JOINED, HostedSite
@@ -291,7 +291,10 @@ class Signals:
 
     Attributes:
         received: Their numbers.
+        last: The number of the last that any instance has received, or 0.
     """
+
+    last: ClassVar[int] = 0
 
     def __init__(self) -> None:
         self.received = list[int]()
@@ -322,5 +325,6 @@ class Signals:
                 return
             number = signal.SIGTERM
         self.received.append(number)
+        Signals.last = number
         for command in self._commands:
             command.send_signal(SIGKILL if len(self.received) >= _LAST_SIGNAL else number)

@@ -8,8 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder, locking, save_token
+from anabranch.launcher.failures import Failure, advise_host, describe_change
+from anabranch.launcher.folder import LASTING_KEYS, JobFolder, JobRecord, SiteFolder, locking, save_token
 from anabranch.launcher.lines import append_to_log, say
+from anabranch.launcher.matching import describe_mismatch
 from anabranch.sites import (
     DEFAULT_PORT,
     JobLog,
@@ -69,6 +71,7 @@ class HostCoordinator:
         self._server: RelayServer | None = None
         self._tunnel: Tunnel | None = None
         self._has_relay = True
+        self._excused = set[str]()
         self._paths = dict[str, str]()  # the last that has been reported for each site
         self._log = self._undo.enter_context(closing(JobLog()))
 
@@ -81,7 +84,7 @@ class HostCoordinator:
             if not undo.enter_context(locking(self._folder.path / "coordinator.lock")):
                 return record
             raise_open_file_limit()
-            listener = undo.enter_context(_open_port(record.listen or (f"{LOOPBACK}:0" if is_private else None)))
+            listener = undo.enter_context(open_port(record.listen or (f"{LOOPBACK}:0" if is_private else None)))
             host, port = listener.getsockname()[:2]
             keys = self._folder.keys
             keys.prepare()
@@ -92,14 +95,15 @@ class HostCoordinator:
                 settings = TunnelSettings(record.relay or "", inlet.getsockname()[1], keys.read_tunnel_secret().hex())
                 self._tunnel = undo.enter_context(closing(Tunnel(settings)))
                 record = replace(record, relay=self._tunnel.state.relay)
-            server = RelayServer(listener, keys, self._folder.read_shared, local_listener, self._find_final, inlet)
+            lasting = None if is_private else LASTING_KEYS
+            read_shared = self._folder.read_shared
+            server = RelayServer(listener, keys, read_shared, local_listener, self._find_final, inlet, lasting)
             self._server = undo.enter_context(closing(server))
             if tunnel := self._tunnel:
                 server.read_tunnel = lambda: tunnel.state
             self._undo.enter_context(undo.pop_all())
-        hosts = _list_own_hosts(has_ipv6=":" in host) if ip_address(host).is_unspecified else [host]
-        invited = record.address or f"{','.join(map(format_host, hosts))}:{port}"
-        return replace(record, listen=f"{format_host(host)}:{port}", invited_address=invited)
+        listening = f"{format_host(host)}:{port}"
+        return replace(record, listen=listening, invited_address=record.address or describe_listening(listening))
 
     def _find_final(self, _seed: int, number: int) -> Path:
         return self._own.describe("").get_final_path(number)
@@ -138,10 +142,21 @@ class HostCoordinator:
         """The reports of the other sites' launchers to this process, if it is the coordinator."""
         return self._server.reports if self._server else Reports()
 
-    def take_mismatches(self) -> list[tuple[str, list[str]]]:
-        """Return and forget the name and the words of each site that has reported another program than the host's."""
-        reports = self.reports.mismatches
-        return [(name, reports.pop(name)) for name in list(reports)]
+    def show_reports(self) -> None:
+        """Print what the other sites have reported since the last call, and keep their errors for the status."""
+        reports = self.reports
+        for name in list(reports.mismatches):
+            words = reports.mismatches.pop(name)
+            if failure := Failure.parse(words):
+                reports.failures[name] = failure.line
+                append_to_log(self._folder.path / "coordinator.log", f"The site {name} has failed: {failure.line}")
+                say(f"The site {name} has failed:", failure.line)
+                say(advise_host(failure))
+            else:
+                say(describe_change(name, words) or describe_mismatch(name, words))
+        for name in reports.excused - self._excused:
+            self._excused.add(name)
+            say(f"The site {name} does not join now, so the job does not wait for it.")
 
     def issue_token(self, name: str, address: str, path: Path, relay: str | None = None) -> Token | None:
         """Return the token of `name` with that `address`, and keep it at `path`. Return None if it has been revoked.
@@ -160,6 +175,13 @@ class HostCoordinator:
     def close(self) -> None:
         """Close the port."""
         self._undo.close()
+
+
+def describe_listening(address: str) -> str:
+    """Return the hosts and the port for the tokens of a coordinator that listens at `address`, as HOST,HOST:PORT."""
+    host, port = parse_relay_address(f"https://{address}")
+    hosts = _list_own_hosts(has_ipv6=":" in host) if host in ("0.0.0.0", "::") else [host]
+    return f"{','.join(map(format_host, hosts))}:{port}"
 
 
 def find_local_address(record: JobRecord) -> str:
@@ -202,10 +224,11 @@ def find_everywhere() -> str:
 
 def check_port(address: str) -> None:
     """Raise a `UsageError` if a coordinator cannot listen at `address`."""
-    _open_port(address).close()
+    open_port(address).close()
 
 
-def _open_port(address: str | None) -> socket.socket:
+def open_port(address: str | None) -> socket.socket:
+    """Return a socket that listens at `address`, or else everywhere, at the first free port from the default one."""
     if address:
         return listen(address, is_dual=True)
     for port in range(DEFAULT_PORT, DEFAULT_PORT + _TRIED_PORTS):

@@ -38,6 +38,11 @@ def classify_file(path: Path) -> Literal["keys", "credential", ""]:
     return "credential" if is_text and _CONTENT.search(content.replace(b"\0", b"").decode("latin-1")) else ""
 
 
+def hide_credentials(text: str) -> str:
+    """Return `text` without the words that look like a credential."""
+    return re.sub(r"anabranch\d+\.[\w.-]{20,}", "(a secret)", re.sub(rf"({_CONTENT.pattern})\S*", "(a secret)", text))
+
+
 def list_secret_arguments(words: Sequence[str]) -> list[str]:
     """Return a name for each of the `words` that looks like a credential, without its value."""
     names = []

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import IO
 
 from anabranch.errors import CommunicationError, StorageError, UsageError
+from anabranch.launcher.failures import KnownRefusal, report_change
 from anabranch.launcher.folder import FETCHED, SiteFolder
 from anabranch.launcher.lines import ByteProgress, say
-from anabranch.launcher.missing import report_lack
 from anabranch.sites import DialError, FileChanged, OfferedFile, Relay, fetch_files, hash_file
 from anabranch.utils.files import storage_error, write_json
 from anabranch.utils.formatting import format_bytes, format_count, format_name_list
@@ -36,9 +36,20 @@ def download(relay: Relay, site: SiteFolder, files: Sequence[OfferedFile], folde
         raise storage_error(site.files, error) from None
 
 
+def _read_names(record: Path) -> set[str]:
+    with suppress(FileNotFoundError, ValueError, RecursionError):
+        return {*json.loads(record.read_bytes())}
+    return set()
+
+
+def _has_content(path: Path, offered: OfferedFile) -> bool:
+    return path.is_file() and path.stat().st_size == offered.size and hash_file(path, int).hexdigest() == offered.digest
+
+
 class _Download:
     def __init__(self, relay: Relay, site: SiteFolder) -> None:
         self._relay = relay
+        self._site = site
         self._folder = site.files
         self._partials = site.path / "partial"
         self._record = site.path / FETCHED
@@ -61,6 +72,7 @@ class _Download:
         for each in self._find_missing(files):
             self._copies.setdefault(each.digest, []).append(each)
         self._partials.mkdir(exist_ok=True)
+        self._take_earlier_files()
         self._check_space()
         self._take_local_copies()
         if self._copies:
@@ -79,9 +91,8 @@ class _Download:
     def _remove_others(self, files: Sequence[OfferedFile]) -> None:
         """Delete the files that are no longer offered. A command could run one to which nobody has agreed."""
         names = [each.name for each in files]
-        with suppress(FileNotFoundError, ValueError, RecursionError):
-            for name in {*json.loads(self._record.read_bytes())} - {*names}:
-                delete_file(self._locate(name), missing_ok=True)
+        for name in _read_names(self._record) - {*names}:
+            delete_file(self._locate(name), missing_ok=True)
         write_json(self._record, names)
 
     def _find_missing(self, files: Sequence[OfferedFile]) -> list[OfferedFile]:
@@ -109,6 +120,16 @@ class _Download:
                 "room, or join in a folder on another disk."
             )
 
+    def _take_earlier_files(self) -> None:
+        """Move here what other jobs of a lasting token have fetched. A link would let one job change another's file."""
+        for site in self._site.list_earlier():
+            fetched = _read_names(site.path / FETCHED)
+            for digest, copies in list(self._copies.items()):
+                paths = (site.files / each.name for each in copies if each.name in fetched)
+                if path := next((x for x in paths if not x.is_symlink() and _has_content(x, copies[0])), None):
+                    rename(path, self._partials / digest)
+                    self._keep(digest)
+
     def _take_local_copies(self) -> None:
         """Create the empty files, and copy those that an earlier job has fetched."""
         others = [folder for folder in Path().glob("job-*") if folder != self._folder]
@@ -118,7 +139,7 @@ class _Download:
                 self._keep(digest)
                 continue
             for path in (folder / first.name for folder in others):
-                if path.is_file() and path.stat().st_size == first.size and hash_file(path, int).hexdigest() == digest:
+                if _has_content(path, first):
                     shutil.copyfile(path, self._partials / digest)
                     self._keep(digest)
                     break
@@ -138,8 +159,8 @@ class _Download:
                     time.sleep(_REWRITE_SECONDS)
                     continue
                 names = [each.name for each in self._copies.get(str(error), ())]
-                report_lack(self._relay, "!changed", names)
-                raise UsageError(
+                report_change(self._relay, names)
+                raise KnownRefusal(
                     f"{format_name_list(names) or 'A file'} has changed at the host since its job began, and the host "
                     "has been told. Once it has restored that file or resumed the job, run this command again."
                 ) from None

@@ -5,16 +5,19 @@ import os
 import re
 import shutil
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 from anabranch.errors import CommunicationError, UsageError
 from anabranch.launcher.command import PYTHON_NAME, format_command
 from anabranch.launcher.download import download
+from anabranch.launcher.environment import Environment
+from anabranch.launcher.failures import KnownRefusal
 from anabranch.launcher.folder import SiteFolder
-from anabranch.launcher.libraries import compare_versions
 from anabranch.launcher.lines import say
 from anabranch.launcher.paths import list_outside
+from anabranch.launcher.questions import confirm
 from anabranch.launcher.sending import format_files
 from anabranch.sites import DialError, Offer, Relay, Token, fetch_offer, find_name_problem, parse_relay_address
 from anabranch.utils.files import write_bytes
@@ -70,25 +73,22 @@ def fetch_data(relay: Relay, site: SiteFolder, offer: Offer) -> list[str]:
                 "ask the host to move them into its folder."
             )
         arguments.append(word)
-    compare_versions(offer.versions, is_train=True)
     download(relay, site, offer.files)
     return arguments
 
 
-def fetch_command(relay: Relay, site: SiteFolder, offer: Offer, *, is_agreed: bool) -> tuple[list[str], Path]:
-    """Ask whether the command of `offer` may run, and fetch its files. Return it, and the folder in which it runs."""
-    compare_versions(offer.versions, is_train=False)
-    folder = site.files if offer.files else Path()
-    is_sent = "/" in offer.command[0]
-    program = [] if is_sent else _find_program(offer.command[0])  # A missing one needs no question.
-    _ask(relay.token, site, offer, is_agreed=is_agreed)
-    download(relay, site, offer.files, offer.folders)
-    program = program or _find_program(str((folder / offer.command[0]).absolute()))
-    return [*program, *offer.command[1:]], folder
+def find_command(offer: Offer, folder: Path, environment: Environment | None) -> list[str]:
+    """Return the command of `offer` as this machine starts it, in that `folder` and with any `environment`."""
+    name, *arguments = offer.command
+    python = str(environment.python) if environment else sys.executable
+    return [*_find_program(str((folder / name).absolute()) if "/" in name else name, python), *arguments]
 
 
-def _ask(token: Token, site: SiteFolder, offer: Offer, *, is_agreed: bool) -> None:
-    record = site.path / "agreed"
+def ask_to_run(
+    token: Token, site: SiteFolder, offer: Offer, *, is_agreed: bool, is_open: Callable[[], bool] | None
+) -> None:
+    """Show the command of `offer`, and raise a `KnownRefusal` unless the user agrees while the question `is_open`."""
+    record = (site.read_series() or site).path / "agreed"
     earlier = b""
     with suppress(FileNotFoundError):
         earlier = b"" if site.has_other_coordinator(token) else record.read_bytes()
@@ -108,31 +108,27 @@ def _ask(token: Token, site: SiteFolder, offer: Offer, *, is_agreed: bool) -> No
             "The command names paths outside the job's folder, which it takes from this machine: "
             f"{format_name_list([shell_quote(path[:_SHOWN_CHARACTERS]) for path in outside], 10)}"
         )
-    say("A command can do whatever you can here, such as read or delete your files. Run it only if you trust the host.")
+    if not (is_agreed and site.is_staying()):  # Such a site has said this once.
+        say(
+            "A command can do whatever you can here, such as read or delete your files. Run it only if you trust the "
+            "host."
+        )
     command = re.sub(" {9,}", lambda spaces: f"<{len(spaces[0]):,} spaces>", format_command(offer.command))
     say("The host's command is:", command)
     if len(command) > _LONG_CHARACTERS:
         say(f"That command has {len(command):,} characters. Read all of it. It begins:", command[:_SHOWN_CHARACTERS])
-    if not (is_agreed or confirm("Run it?", "run that command")):
-        raise UsageError("Nothing was fetched or run. To run a command of your own, add it after two dashes.")
+    if not (is_agreed or confirm("Run it?", "run that command", is_open)):
+        raise KnownRefusal("Nothing was fetched or run. To run a command of your own, add it after two dashes.")
     write_bytes(record, offer.digest.encode())
 
 
-def confirm(question: str, action: str) -> bool:
-    """Return whether the user agrees to the `question`. Without a terminal, say that --yes allows the `action`."""
-    if not (sys.stdin and sys.stdin.isatty()):
-        raise UsageError(f"There is no terminal in which to ask. To {action}, pass --yes.")
-    print(f"{question} [y/N] ", end="", file=sys.stderr, flush=True)
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
-
-
-def _find_program(name: str) -> list[str]:
-    """Return the words that start the program `name` in the environment of this process."""
+def _find_program(name: str, python: str) -> list[str]:
+    """Return the words that start the program `name` in the environment of the interpreter `python`."""
     if PYTHON_NAME.fullmatch(name):
-        return [sys.executable]
+        return [python]
     if name == "anabranch":
-        return [sys.executable, "-m", "anabranch"]
-    path = shutil.which(name, path=os.pathsep.join([str(Path(sys.executable).parent), os.environ.get("PATH", "")]))
+        return [python, "-m", "anabranch"]
+    path = shutil.which(name, path=os.pathsep.join([str(Path(python).parent), os.environ.get("PATH", "")]))
     if path is None:
         raise UsageError(
             f"The job runs {shell_quote(name[:200])}, which this machine lacks. Install it, and join again."

@@ -9,8 +9,12 @@
 .anabranch/job-N/NAME/              a site on this machine: its token, its log, and where its checkpoints are
 .anabranch/job-N/NAME/saved/        its checkpoints, if its program has no place for them
 .anabranch/job-N/NAME/attempt-K/    the files of its script that a resume has replaced
+.anabranch/lasting/keys/            the keys of the lasting tokens, with the key of the tunnel that all jobs share
+.anabranch/lasting/place.json       the port, the address and the relay of those jobs
+.anabranch/environments/            the packages that `join` has installed for jobs
 .anabranch/NAME-HASH/               the same for a site of `join`
 .anabranch/NAME-HASH/run.json       the command of that site's unfinished job, and any offer
+.anabranch/NAME-HASH/series         the name of the folder of the lasting token with which that site has joined
 .anabranch/NAME-HASH/out            the name of its run, if that is one of `anabranch train`
 .anabranch/NAME-HASH/lineage.json   the identity and the hosts of that job, once a site has taken it over
 """
@@ -43,12 +47,14 @@ from anabranch.utils.launch_info import HOST
 from anabranch.utils.platforms import delete_file, delete_tree, rename, try_lock
 
 ROOT = Path(STATE_FOLDER)
+LASTING_KEYS = KeyFolder(ROOT / "lasting" / "keys")
 FETCHED = "fetched"
 """The name of the file in a site's folder that lists what it has fetched."""
 
 _QUEUE = "queue.lock"
 _QUEUE_SECONDS = 30.0
 _RUN = "out"
+_SERIES = "series"
 _PRIVATE_FOLDER = 0o700
 _PRIVATE_FILE = 0o600
 
@@ -197,6 +203,29 @@ class SiteFolder:
         """Store the seeds of the site's job, which are None if it has none."""
         write_json(self.path / SEEDS, {"format": 1, "seed": seed, "hash_seed": hash_seed})
 
+    def read_series(self) -> "SiteFolder | None":
+        """Return the folder of the lasting token with which the site has joined, if it has."""
+        with suppress(OSError, ValueError):
+            return SiteFolder(ROOT / (self.path / _SERIES).read_text("ascii"))
+        return None
+
+    def is_staying(self) -> bool:
+        """Return whether the site's launcher has a lasting token, and so waits for further jobs."""
+        series = self.read_series()
+        return series is not None and series.is_running()
+
+    def write_series(self, series: "SiteFolder") -> None:
+        """Replace what `read_series` returns."""
+        make_private_folder(self.path)
+        write_bytes(self.path / _SERIES, series.path.name.encode())
+
+    def list_earlier(self) -> list["SiteFolder"]:
+        """Return the idle sites of the other jobs of this site's lasting token, unless they were taken over."""
+        series = self.read_series()
+        sites = [SiteFolder(path.parent) for path in ROOT.glob(f"*/{_SERIES}")] if series else []
+        others = [site for site in sites if site != self and site.read_series() == series]
+        return [site for site in others if not (site.is_running() or (site.files / ROOT).exists())]
+
     def is_running(self) -> bool:
         """Return whether a launcher runs the site."""
         if not (self.path / "lock").exists():
@@ -245,7 +274,7 @@ class SiteFolder:
         paths = (Path("runs", name + (f".{number}" if number else "")) for number in count())
         paths = (path for path in paths if path.as_posix() not in taken)
         path = next(x for x in paths if not x.exists() or (not is_new and is_stored_site_run(x)))
-        _make_private_folder(self.path)
+        make_private_folder(self.path)
         write_bytes(record, path.as_posix().encode())
         return path
 
@@ -261,7 +290,7 @@ class SiteFolder:
 
     def forget_job(self, *, is_new: bool = False) -> None:
         """Let the site's next job resume nothing, not even a backup if it `is_new` by --new. All checkpoints stay."""
-        _make_private_folder(self.path)
+        make_private_folder(self.path)
         for path in self.path.glob("*.json"):
             delete_file(path, missing_ok=True)
         if (self.path / COPIES).exists():
@@ -332,7 +361,7 @@ class JobFolder:
 
     def write_shared(self, shared: SharedFiles) -> None:
         """Replace what its coordinator offers."""
-        _make_private_folder(self.path)
+        make_private_folder(self.path)
         content = {name: getattr(shared, name) for name in ("stamps", "withdrawn", "rewritten", "retired")}
         write_json(self.path / "offer.json", {"format": OFFER_FORMAT, "offer": shared.offer.text, **content})
 
@@ -361,7 +390,7 @@ class JobFolder:
 
     def write(self, record: JobRecord) -> None:
         """Replace the job's record."""
-        _make_private_folder(self.path)
+        make_private_folder(self.path)
         write_json(self.path / "job.json", {"format": JOB_FORMAT, **asdict(record)})
 
 
@@ -387,7 +416,7 @@ def check_nesting(folder: Path) -> None:
 
 def save_token(token: Token, path: Path) -> None:
     """Write `token` to a file at `path` that only its owner can read."""
-    _make_private_folder(path.parent)
+    make_private_folder(path.parent)
     partial = path.with_suffix(".partial")
     try:
         partial.touch(_PRIVATE_FILE)
@@ -400,7 +429,7 @@ def save_token(token: Token, path: Path) -> None:
 @contextmanager
 def locking(path: Path) -> Iterator[bool]:
     """Try to lock the file at `path`, which is created if need be, and yield whether no other process holds it."""
-    _make_private_folder(path.parent)
+    make_private_folder(path.parent)
     path.touch()
     with try_lock(path, shared=False) as is_locked:
         yield is_locked is not False
@@ -425,7 +454,8 @@ def _is_held(path: Path) -> bool:
         return is_locked is False
 
 
-def _make_private_folder(path: Path) -> None:
+def make_private_folder(path: Path) -> None:
+    """Create the folder at `path` inside the hidden one, which only its owner can read, and which git ignores."""
     try:
         ROOT.mkdir(_PRIVATE_FOLDER, exist_ok=True)
         if not (ignore := ROOT / ".gitignore").exists():

@@ -14,6 +14,7 @@ from anabranch.hosted.site import HostedSite
 from anabranch.launcher.command import Command, Signals
 from anabranch.launcher.folder import SiteFolder
 from anabranch.launcher.lines import say
+from anabranch.launcher.questions import ANSWER_SECONDS
 from anabranch.sites import (
     FINISHED,
     DialError,
@@ -24,6 +25,7 @@ from anabranch.sites import (
     fetch_offer,
     parse_relay_address,
     reach_coordinator,
+    report_absence,
     visit_host,
 )
 from anabranch.utils.launch_info import JOIN_SECONDS, read_join_seconds
@@ -31,7 +33,13 @@ from anabranch.utils.launch_info import JOIN_SECONDS, read_join_seconds
 _POLL_SECONDS = 2.0  # The host's own program takes longer to start.
 _RETRY_SECONDS = 1.0
 _ADVICE_SECONDS = 5.0
+_GONE_SECONDS = 60.0  # after which a site that stays frees its GPU. It joins again if the job returns.
+_STOPPING_SECONDS = 120.0
 _LEAST_FREE_BYTES = 100_000_000  # A site may not have saved yet.
+
+
+class HostGone(CommunicationError):
+    """The news that a site that stays has left a job, because its coordinator no longer serves it."""
 
 
 def find_offer(token: Token) -> Offer | None:
@@ -83,6 +91,8 @@ class HostWatch:
         is_finished: Whether the host has finished the job.
         is_away: Whether the host has missed the last call.
         has_stopped_site: Whether `stop_if_needed` has stopped a command of an outdated offer.
+        stays: Whether the site has a lasting token.
+        has_left: Whether `stop_if_needed` has stopped the command of such a site, because the job is gone.
     """
 
     def __init__(self, relay: Relay, site: SiteFolder, offer: Offer | None) -> None:
@@ -91,7 +101,13 @@ class HostWatch:
         self.is_finished = False
         self.is_away = False
         self.has_stopped_site = False
+        self.has_left = False
+        self.stays = site.is_staying()
         self.relay = relay
+        self._began = time.monotonic()
+        self._gone_at = self._began + _GONE_SECONDS
+        self._kill_at = math.inf
+        self._is_excused = False
         self._site = site
         self._is_outdated = False
         self._away_since = time.monotonic()
@@ -101,10 +117,32 @@ class HostWatch:
     def stop_if_needed(self, command: Command) -> None:
         """Ask `command` to stop if it is too late for the job, or runs a version that the host no longer offers."""
         self.command = command
-        self._advise_wait(command)
+        if self.stays:
+            self._leave_if_gone(command)
+        else:
+            self._advise_wait(command)
         if not command.is_stopping and (self._is_outdated or (self.is_finished and not command.has_joined)):
             self.has_stopped_site = self._is_outdated
             command.send_signal(signal.SIGTERM)
+
+    def is_question_open(self) -> bool:
+        """Return whether the site could still join. After a while, this tells the host not to wait for an answer."""
+        if not self._is_excused and time.monotonic() - self._began > ANSWER_SECONDS:
+            with suppress(DialError):
+                asyncio.run(report_absence(self.relay))
+                self._is_excused = True
+        return not (self.is_finished or self._is_outdated or time.monotonic() > self._gone_at)
+
+    def _leave_if_gone(self, command: Command) -> None:
+        # After its training, the command may take long to save and to evaluate, and needs no host for that.
+        needs_host = command.hosted.has_receipt("unfinished") or not command.has_joined
+        if needs_host and not command.is_stopping and time.monotonic() > self._gone_at:
+            self.has_left = True
+            command.send_signal(signal.SIGTERM)
+        if command.is_stopping:  # A program that ignores the signal must not cost the site all later jobs.
+            self._kill_at = min(self._kill_at, time.monotonic() + _STOPPING_SECONDS)
+        if time.monotonic() > self._kill_at:
+            command.stop()
 
     def _advise_wait(self, command: Command) -> None:
         """Say once in each absence of the host how a site that has trained can do without it."""
@@ -131,9 +169,12 @@ class HostWatch:
         saved = 0 if self.command and self.command.hosted.has_last_final() else self._site.read_saved_step() or 0
         try:
             answer = asyncio.run(visit_host(self.relay, saved, is_training=is_training))
-        except DialError:  # The site itself reports a coordinator that is away.
+        except DialError as error:  # The site itself reports a coordinator that is away.
             self.is_away = True
+            if error.cause in ("certificate", "token"):  # Another job has the port, or the token was revoked.
+                self._gone_at = -math.inf
             return
+        self._gone_at = time.monotonic() + _GONE_SECONDS
         self.is_away = False
         self.is_finished |= answer == FINISHED
         if self.offer and self.offer.seed is not None:
@@ -141,7 +182,7 @@ class HostWatch:
 
     def _follow(self) -> None:
         self.visit()
-        while not (self._is_outdated or self.is_finished or self._closed.wait(_POLL_SECONDS)):
+        while (self.stays or not (self._is_outdated or self.is_finished)) and not self._closed.wait(_POLL_SECONDS):
             self.visit()
 
 

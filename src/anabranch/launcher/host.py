@@ -24,13 +24,12 @@ from anabranch.launcher.coordinator import (
     describe_reach,
     find_local_address,
 )
-from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder, check_nesting, save_token
+from anabranch.launcher.folder import LASTING_KEYS, JobFolder, JobRecord, SiteFolder, check_nesting, save_token
 from anabranch.launcher.host_options import HostOptions, add_options, check_options, report_misplaced_options
 from anabranch.launcher.jobs import change_to_auto, choose_job, find_meant_job
 from anabranch.launcher.join import check_coordinator, read_addressed_token
+from anabranch.launcher.lasting import adopt_place, count_lasting_sites, share_tunnel
 from anabranch.launcher.lines import say, show_last_lines
-from anabranch.launcher.matching import describe_mismatch
-from anabranch.launcher.missing import describe_lack
 from anabranch.launcher.offering import change_offer, check_length, check_secrets, offer_job
 from anabranch.launcher.resuming import add_progress, ask_to_resume, await_other_sites, describe_resumption
 from anabranch.launcher.snapshot import hash_unsent, list_changes, write_snapshot
@@ -46,7 +45,7 @@ from anabranch.sites import (
 )
 from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
-from anabranch.utils.launch_info import HOST, NEW_JOB, OWN_COORDINATOR
+from anabranch.utils.launch_info import CENTRAL_SITE, HOST, NEW_JOB, OWN_COORDINATOR
 from anabranch.utils.output import print_line
 from anabranch.utils.platforms import delete_tree
 
@@ -82,6 +81,8 @@ def host_job(options: HostOptions, command: Sequence[str]) -> int:
         if record.site_folder:
             lock.enter_context(SiteFolder(Path(record.site_folder)).locked())
         record = _add_seeds(add_options(record, options))
+        if not (record.token_file or options.try_sites):
+            record = adopt_place(record, may_tunnel=options.internet is not False)
         token = _reach_coordinator(record.token_file) if record.token_file else None
         is_offered = not (record.token_file or options.try_sites)
         if is_offered and not record.sends_nothing:
@@ -297,8 +298,9 @@ class _Host:
 
     def _name_other_sites(self, count: int) -> list[str]:
         hosts = self._own.read_lineage().hosts if self._record.site_folder else ()  # Nobody waits for a former one.
+        taken = {self._record.site_name, *hosts, *(each.name for each in LASTING_KEYS.list_invitations())}
         names = (f"site{number}" for number in itertools.count(2))
-        return list(itertools.islice((name for name in names if name not in (self._record.site_name, *hosts)), count))
+        return list(itertools.islice((name for name in names if name not in taken), count))
 
     def _save(self, **changes: Any) -> None:
         self._record = replace(self._record, **changes)
@@ -308,6 +310,7 @@ class _Host:
     def _start_coordinator(self, coordinator: HostCoordinator) -> None:
         options = self._options
         has_fixed_port = self._record.listen is not None
+        share_tunnel(self._folder, self._record)
         self._record = coordinator.start(self._record, is_private=bool(options.try_sites))
         assert self._record.invited_address is not None
         invited = self._record.invited_address
@@ -322,7 +325,9 @@ class _Host:
         if options.try_sites:
             self._describe_trial(options.try_sites)
             return
-        count = max(1, (options.start_sites or 1) - 1) if options.invite is None else options.invite
+        lasting = count_lasting_sites(self._record)
+        needed = (options.start_sites or 1) - 1 - lasting
+        count = max(0 if lasting else 1, needed) if options.invite is None else options.invite
         for name in self._name_other_sites(count):
             path = self._folder.path / "invited" / f"{name}.token"
             if token := coordinator.issue_token(name, invited, path, self._record.relay):
@@ -330,7 +335,7 @@ class _Host:
                 print_line(f"  anabranch join {token.reveal()}")
             else:
                 say(f"The token of {name} was revoked. `anabranch invite NAME` prints another.")
-        if (missing := (options.start_sites or 1) - 1 - count) > 0:
+        if (missing := needed - count) > 0:
             say(
                 f"The job waits for {options.start_sites} sites, which needs {format_count(missing, 'more token')}. "
                 "`anabranch invite NAME` prints one."
@@ -385,6 +390,7 @@ class _Host:
         environment = dict[str, str]()
         if self._coordinator:
             environment = {OWN_COORDINATOR: self._local_address} | self._coordinator.environment
+            environment[CENTRAL_SITE] = "" if options.try_sites else "1"  # Sites on one machine share the work.
             environment[NEW_JOB] = self._local_address if self._record.state == "new" else ""
         if options.try_sites:
             environment |= _share_machine(options.try_sites)
@@ -408,8 +414,8 @@ class _Host:
         status, lines = self._coordinator.follow() if self._coordinator else (None, [])
         if self._coordinator and status is None:
             self._coordinator.take_over(self._record)
-        for name, words in self._coordinator.take_mismatches() if self._coordinator else ():
-            say(describe_lack(name, words) or describe_mismatch(name, words))
+        if self._coordinator:
+            self._coordinator.show_reports()
         if self._command:
             self._note_progress(self._command, status)
         return status, lines
@@ -485,6 +491,10 @@ class _Host:
             self._note_later_progress(status)
             others = [site["name"] for site in status["sites"] if site["is_member"] and site["name"] != own_name]
             is_needed = bool(others) and status["state"] == "running" and not self._options.try_sites
+            if (
+                not status["round"] and LASTING_KEYS.list_invitations()
+            ):  # They would wait for this site, and a queue too.
+                is_needed = False
             if self._signals.received:
                 if is_needed:
                     say(f"Until this coordinator is back, {format_name_list(others)} can only wait.")

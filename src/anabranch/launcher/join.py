@@ -2,22 +2,27 @@
 
 import asyncio
 import os
+import shutil
+import sys
 import time
-from collections.abc import Callable, Sequence
-from contextlib import closing, nullcontext, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from anabranch.errors import ANY_TOKEN_PREFIX, AnabranchError, CommunicationError, UsageError
+from anabranch.errors import ANY_TOKEN_PREFIX, AnabranchError, CommunicationError, Interrupted, UsageError
 from anabranch.hosted.site import Lineage
 from anabranch.launcher.check import CheckFailed
-from anabranch.launcher.command import TICK_SECONDS, Command, Signals, check_command
-from anabranch.launcher.fetching import confirm, fetch_command, fetch_data, is_only_data, read_offer
+from anabranch.launcher.command import TICK_SECONDS, Command, Signals
+from anabranch.launcher.download import download
+from anabranch.launcher.environment import Environment, JobPackages, using_environment
+from anabranch.launcher.failures import Failure, KnownRefusal, advise_site
+from anabranch.launcher.fetching import ask_to_run, fetch_data, find_command, is_only_data, read_offer
 from anabranch.launcher.folder import SiteFolder, SiteRun, check_nesting, save_token
-from anabranch.launcher.following import HostWatch, await_host, find_offer
+from anabranch.launcher.following import HostGone, HostWatch, await_host, find_offer
 from anabranch.launcher.lines import say
 from anabranch.launcher.matching import match_program, report_other_data
-from anabranch.launcher.missing import report_lack
+from anabranch.launcher.questions import confirm
 from anabranch.launcher.snapshot import write_snapshot
 from anabranch.launcher.succession import advise_take_over, find_earlier_site
 from anabranch.sites import (
@@ -35,6 +40,9 @@ from anabranch.sites import (
     strip_invitation,
 )
 from anabranch.utils.command_options import plain_option
+
+TRAIN = ("-m", "anabranch", "train")
+"""The arguments with which Python runs `anabranch train`."""
 
 _ANSWER_SECONDS = 5.0
 
@@ -56,12 +64,13 @@ class JoinOptions(SiteOptions):
     join: str | None = plain_option("HOST:PORT")
     """Address of the coordinator, in place of that in the token."""
     yes: bool = False
-    """Without COMMAND, run the host's command without asking."""
+    """Without COMMAND, run the host's command without asking. With a lasting token, that holds for all its jobs."""
+    install: bool = False
+    """Install the packages that the job needs without asking, in an environment of its own."""
 
 
 def join_job(token_argument: str, options: JoinOptions, command: Sequence[str]) -> int:
     """Run `command` as the site of a token or of its file, and return the launcher's exit code."""
-    check_command(command, "anabranch join TOKEN")
     token = read_addressed_token(token_argument, options.join)
     is_hosted = read_hosted_token(token_argument) is not None
     site = SiteFolder.of_token(token)
@@ -77,16 +86,32 @@ def join_job(token_argument: str, options: JoinOptions, command: Sequence[str]) 
             tunnel.address if tunnel else str(read_addressed_token(str(site.token_file)).address)
         )
     check_coordinator(token)
+    return join_with_command(token, options, command, is_hosted=is_hosted)
+
+
+def join_with_command(token: Token, options: JoinOptions, command: Sequence[str], *, is_hosted: bool = True) -> int:
+    """Like `join_job`, for a `token` with one address. It `is_hosted` if that is of `anabranch host`."""
     offer = find_offer(token) if is_hosted else None
-    site = _choose_site(site, token, offer, options)
+    site = _choose_site(SiteFolder.of_token(token), token, offer, options)
     with site.locked():
         _begin_site(site, token, offer, options)
         if not is_hosted:
             return _run_site(site, token, options, command)
         if offer and site.read_seeds() is None:  # The command then starts only once.
             site.write_seeds(offer.seed, offer.hash_seed)
-        with closing(HostWatch(Relay(*parse_relay_address(str(token.address)), token), site, None)) as watch:
+        environment = None
+        # The packages of a program from elsewhere may not be those of this Python.
+        if offer and Path(shutil.which(command[0]) or "").parent == Path(sys.executable).parent:
+            (packages := JobPackages(offer)).describe()
+            environment = packages.prepare(is_agreed=options.install, is_attended=False)
+        relay = Relay(*parse_relay_address(str(token.address)), token)
+        with closing(HostWatch(relay, site, None)) as watch, _using_packages(site, environment):
             return _run_site(site, token, options, command, watch=watch)
+
+
+def _using_packages(site: SiteFolder, environment: Environment | None) -> AbstractContextManager[None]:
+    site.describe("").write_note("environment", environment and str(environment.path))  # A take-over needs it.
+    return using_environment(environment)
 
 
 def _await_host(site: SiteFolder, token: Token) -> str:
@@ -103,7 +128,10 @@ def _await_host(site: SiteFolder, token: Token) -> str:
 def _choose_site(own: SiteFolder, token: Token, offer: Offer | None, options: JoinOptions) -> SiteFolder:
     """Return the `own` site of `token`, unless that is new and another here has saved its job under an earlier host."""
     is_new = not (options.new or own.has_state() or own.is_running())
-    return (find_earlier_site(token, offer) if offer and is_new else None) or own
+    site = (find_earlier_site(token, offer) if offer and is_new else None) or own
+    if series := own.read_series():
+        site.write_series(series)
+    return site
 
 
 def _begin_site(site: SiteFolder, token: Token, offer: Offer | None, options: JoinOptions) -> None:
@@ -119,31 +147,26 @@ def _begin_site(site: SiteFolder, token: Token, offer: Offer | None, options: Jo
         hosted.write_lineage(Lineage(offer.origin, offer.hosts, site.read_lineage().first_name or token.name))
 
 
-def join_offered_job(token: Token, options: JoinOptions, train: Callable[[list[str]], int], *, needs_data: bool) -> int:
+def join_offered_job(
+    token: Token, options: JoinOptions, train: Callable[[list[str]], int], own_arguments: Sequence[str]
+) -> int:
     """Fetch the job of a `token` from `anabranch host`, run it as a site, and return the launcher's exit code.
 
-    A job that needs only data goes to `train`, with the token's file and the arguments that name those. With
-    `needs_data`, any other is an error.
+    A job that needs only data goes to `train`, with the token's file and the arguments that name those. If the user has
+    `own_arguments` for `anabranch train`, any other job is an error.
     """
     site = SiteFolder.of_token(token)
-    token = token.with_address(options.join) if options.join else token
-    token = token.with_address(options.join if options.join and not site.read_run() else _await_host(site, token))
+    if not site.is_staying():
+        token = token.with_address(options.join) if options.join else token
+        token = token.with_address(options.join if options.join and not site.read_run() else _await_host(site, token))
     relay, offer = read_offer(token)
     site = _choose_site(site, token, offer, options)
-    with site.locked():
+    with site.locked(), _reporting_errors(relay):
         _begin_site(site, token, offer, options)
         if is_only_data(offer):
-            needs_consent = site.has_other_coordinator(token) and site.has_state() and not options.yes
-            if needs_consent and not confirm("Give it to the new host?", "give that state to the new host"):
-                raise UsageError("Nothing was sent. To join without that state, pass --new.")
-            arguments = fetch_data(relay, site, offer)
-            save_token(token, site.token_file)
-            site.write_run(SiteRun(list(offer.command), ".", offer))
-            if (code := train([str(site.token_file), *arguments])) == 0:
-                site.forget_job()
-            return code
-        if needs_data:
-            raise UsageError(
+            return _run_data(relay, site, offer, options, train, own_arguments)
+        if own_arguments:
+            raise KnownRefusal(
                 "Those options are for a job of `anabranch train` that needs only data, but this job runs a command. "
                 "Remove them, or type a command of your own after two dashes."
             )
@@ -153,17 +176,64 @@ def join_offered_job(token: Token, options: JoinOptions, train: Callable[[list[s
         return result
 
 
+@contextmanager
+def _reporting_errors(relay: Relay) -> Iterator[None]:
+    """Tell the host at `relay` of an error in the launcher's own process, such as a full disk."""
+    try:
+        yield
+    except (KnownRefusal, HostGone, Interrupted):
+        raise
+    except Exception as error:
+        Failure(str(error) if isinstance(error, AnabranchError) else f"{type(error).__name__}: {error}").report(relay)
+        raise
+
+
+def _run_data(
+    relay: Relay,
+    site: SiteFolder,
+    offer: Offer,
+    options: JoinOptions,
+    train: Callable[[list[str]], int],
+    own_arguments: Sequence[str],
+) -> int:
+    """Train on the data of an `offer` that has nothing else, and return the launcher's exit code."""
+    needs_consent = site.has_other_coordinator(relay.token) and site.has_state() and not options.yes
+    if needs_consent and not confirm("Give it to the new host?", "give that state to the new host"):
+        raise KnownRefusal("Nothing was sent. To join without that state, pass --new.")
+    (packages := JobPackages(offer)).describe()
+    environment = packages.prepare(is_agreed=options.install, is_attended=False)
+    arguments = fetch_data(relay, site, offer)
+    if environment or site.is_staying():  # Only a process of its own gets other packages, and frees the GPU by ending.
+        command = [str(environment.python) if environment else sys.executable, *TRAIN, *arguments, *own_arguments]
+        site.write_seeds(offer.seed, offer.hash_seed)
+        with closing(HostWatch(relay, site, None)) as watch, _using_packages(site, environment):
+            return _run_site(site, relay.token, options, command, watch=watch)
+    save_token(relay.token, site.token_file)
+    site.write_run(SiteRun(list(offer.command), ".", offer))
+    if (code := train([str(site.token_file), *arguments])) == 0:
+        site.forget_job()
+    return code
+
+
 def _run_offer(relay: Relay, site: SiteFolder, offer: Offer, options: JoinOptions) -> int | None:
     """Run the command of `offer` as a site. Return the launcher's exit code, or None if the offer has changed."""
+    folder = site.files if offer.files else Path()
     with closing(HostWatch(relay, site, offer)) as watch:
         try:
-            command, folder = fetch_command(relay, site, offer, is_agreed=options.yes)
+            (packages := JobPackages(offer)).describe()
+            if not (packages.wanted or "/" in offer.command[0]):
+                find_command(offer, folder, None)  # A missing program needs no question.
+            is_open = watch.is_question_open if watch.stays else None
+            ask_to_run(relay.token, site, offer, is_agreed=options.yes, is_open=is_open)
+            environment = packages.prepare(is_agreed=options.install, is_attended=not (options.yes or watch.stays))
+            download(relay, site, offer.files, offer.folders)
         except AnabranchError:
             if watch.is_finished:
                 return _report_missed_job(site)
             raise
         site.write_seeds(offer.seed, offer.hash_seed)
-        code = _run_site(site, relay.token, options, command, folder, watch)
+        with _using_packages(site, environment):
+            code = _run_site(site, relay.token, options, find_command(offer, folder, environment), folder, watch)
         return None if watch.has_stopped_site else code
 
 
@@ -188,8 +258,8 @@ def _run_site(
     """
     signals = Signals()
     offer = watch.offer if watch else None
-    if watch and (failure := _match_site(site, watch, options, command, fetched)):
-        return failure
+    if watch and (code_of_check := _match_site(site, watch, options, command, fetched)):
+        return code_of_check
     with signals.forwarding():
         save_token(token, site.token_file)
         if watch:
@@ -204,6 +274,9 @@ def _run_site(
                 if watch and not signals.received:
                     watch.stop_if_needed(running)
                 time.sleep(TICK_SECONDS)
+            if watch and watch.has_left and not signals.received:
+                advise_take_over(site)
+                raise HostGone("The job no longer answers this site, which has therefore stopped its command.")
             if watch and watch.has_stopped_site:
                 watch.has_stopped_site = not signals.received
                 return code or 1
@@ -211,12 +284,11 @@ def _run_site(
                 return _report_missed_job(site)
             lacks_seeds = running.hosted.has_receipt("lacks seeds")
             is_late = running.hosted.has_receipt("late")
-            is_refused = running.hosted.has_receipt("refused")
             running.repeat_reason()
             code = running.find_exit_code(1 if code is None else code)
             has_joined = running.has_joined
             has_other_data = running.hosted.has_receipt("other data")
-            missing = running.hosted.list_missing()
+            failure = Failure.of_command(running.hosted, code)
             is_finished = code == 0 and not signals.received and running.has_finished_training()
     if lacks_seeds and not signals.received:
         say("The job has a seed, which this site has only now learned. The command starts again with that.")
@@ -234,16 +306,14 @@ def _run_site(
         if watch:
             report_other_data(watch.relay)
         return code
-    if has_joined:
+    if has_joined and not (watch and watch.stays):
         say("The job has not finished here. The same command brings this site back.")
     if watch:
         watch.visit()  # The host's record then has the last checkpoint.
     if watch and watch.is_away and site.has_state():
         advise_take_over(site)
-    elif fetched and code and not (signals.received or is_refused):
-        if watch and (missing or not has_joined):
-            report_lack(watch.relay, "!failed", missing)
-        _advise_files(site, fetched)
+    elif watch and code and not signals.received:
+        _report_failure(site, watch, failure, fetched)
     return code
 
 
@@ -256,22 +326,18 @@ def _match_site(
         return 0
     try:
         rule = match_program(watch.relay, site, offer, command, fetched, allows_other_steps=options.allow_other_steps)
-    except CheckFailed as failure:
-        if fetched and not failure.is_stopped:
-            report_lack(watch.relay, "!failed", failure.missing)
-            _advise_files(site, fetched)
-        return failure.code
+    except CheckFailed as error:
+        if error.failure:
+            _report_failure(site, watch, error.failure, fetched)
+        return error.code
     site.write_data_rule(rule)
     return 0
 
 
-def _advise_files(site: SiteFolder, fetched: Path) -> None:
-    say(
-        "If the command has failed for a missing file or module, the host can add that with --send PATH while "
-        "the job runs. Then join again."
-        if fetched == site.files
-        else "The host sends no files, so the command needs your own copies of its script and data in this folder."
-    )
+def _report_failure(site: SiteFolder, watch: HostWatch, failure: Failure, fetched: Path | None) -> None:
+    failure.report(watch.relay)
+    if fetched and (advice := advise_site(failure, has_files=fetched == site.files)):
+        say(advice)
 
 
 def is_token(argument: str) -> bool:

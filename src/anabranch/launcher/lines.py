@@ -46,9 +46,13 @@ def append_to_log(path: Path, line: str) -> None:
 
 
 class ProgressLine:
-    """One line that a terminal keeps up to date until `close`. Any other stream gets a line now and then."""
+    """One line that a terminal keeps up to date until `close`. Any other stream gets a line now and then.
 
-    def __init__(self) -> None:
+    That is only if it `is_logged`.
+    """
+
+    def __init__(self, *, is_logged: bool = True) -> None:
+        self._is_logged = is_logged
         self._is_terminal = sys.stderr.isatty()
         self._began = time.monotonic()
         self._shown_at = 0.0
@@ -72,7 +76,7 @@ class ProgressLine:
         if self._is_terminal:
             self._width = get_terminal_width() - 1
             print(f"\r{escape_unprintable(text)[: self._width]:{self._width}}", end="", file=sys.stderr, flush=True)
-        else:
+        elif self._is_logged:
             say(text)
 
     def close(self) -> None:

@@ -8,10 +8,10 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from anabranch.errors import UsageError
 from anabranch.hosted.fingerprint import BATCHES, EXAMPLES, GRADIENT, LOSS, Fingerprint, compare_fingerprints
 from anabranch.hosted.site import DataRule
 from anabranch.launcher.check import CheckFailed, run_check
+from anabranch.launcher.failures import KnownRefusal
 from anabranch.launcher.folder import SiteFolder
 from anabranch.launcher.lines import say
 from anabranch.launcher.sending import find_train_arguments
@@ -42,7 +42,7 @@ def match_program(
     If it has been `fetched` to a folder, that is done once for each offer. The user's own may change at any time.
 
     Raises:
-        UsageError: It differs. The host at `relay` has then received a report.
+        KnownRefusal: It differs. The host at `relay` has then received a report.
         CheckFailed: It has failed before its first step, or was stopped.
     """
     unmatched: DataRule = "own" if offer.has_own_data else "same"
@@ -64,7 +64,7 @@ def match_program(
             asyncio.run(report_mismatch(relay, [*differences, *(_VARIABLE + name for name in missing)]))
     if differences:
         findings = ", and ".join(differences.values())
-        raise UsageError(
+        raise KnownRefusal(
             f"This site has not joined, because its program differs from the host's: {findings}. "
             f"{_describe_causes(missing)} To join with a program or data of your own, ask the host to pass --own-data"
             f"{', and add your command after the token and two dashes' if fetched else ''}."

@@ -11,6 +11,7 @@ from anabranch.hosted.check_report import CheckReport
 from anabranch.launcher.credentials import list_secret_arguments
 from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder
 from anabranch.launcher.lines import say
+from anabranch.launcher.packages import add_packages
 from anabranch.launcher.paths import shorten, shorten_command
 from anabranch.launcher.sending import choose_files, find_train_arguments, format_files
 from anabranch.launcher.snapshot import keep_copies
@@ -76,6 +77,10 @@ def offer_job(
     )
     variables = {name: os.environ[name] for name in record.variables if name in os.environ}
     offer = replace(shared.offer, seed=record.seed, hash_seed=record.hash_seed, variables=variables)
+    if seen:
+        offer = add_packages(offer, seen)
+    elif earlier:
+        offer = replace(offer, versions={**earlier.offer.versions, **offer.versions}, unindexed=earlier.offer.unindexed)
     if lineage := folder.get_own_site(record).describe("").read_lineage():
         offer = replace(offer, origin=lineage.origin, hosts=lineage.hosts)
     old = earlier.offer if earlier and not is_edited else None

@@ -1,15 +1,14 @@
 """The progress in a job's record, the question before a resume, and the wait for a site that has got further."""
 
-import sys
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any
 
 from anabranch.errors import CommunicationError, UsageError
-from anabranch.launcher.fetching import confirm
 from anabranch.launcher.folder import JobRecord, SiteFolder
 from anabranch.launcher.lines import say
+from anabranch.launcher.questions import confirm, has_terminal
 from anabranch.sites import Visit
 from anabranch.utils.formatting import format_name_list
 from anabranch.utils.launch_info import JOIN_SECONDS, read_heartbeat_seconds, read_join_seconds
@@ -50,7 +49,7 @@ def ask_to_resume(record: JobRecord, site: SiteFolder) -> None:
         "optimizer, the schedulers and the place in the data, but none of the script's own variables, such as a best "
         "score or a moving average. Files that the script replaces are kept aside."
     )
-    if not (sys.stdin and sys.stdin.isatty() and confirm("Resume it?", "resume")):
+    if not (has_terminal() and confirm("Resume it?", "resume")):
         raise UsageError("Nothing has been started. Pass --resume to continue that job, or --new to start another.")
 
 

@@ -10,10 +10,10 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
+from anabranch import __version__
 from anabranch.errors import UsageError
 from anabranch.hosted.check_report import Accesses
 from anabranch.launcher.finder import Finder
-from anabranch.launcher.libraries import list_versions
 from anabranch.launcher.lines import say
 from anabranch.launcher.paths import list_named, list_output_values, read_configured, shorten, shorten_command
 from anabranch.launcher.snapshot import hash_files, list_in_order
@@ -75,8 +75,8 @@ def choose_files(
     shared = hash_files(list_in_order(names, earlier.offer if earlier else None), earlier)
     folders = {each for each in folders if not any(map(PurePosixPath(each).is_relative_to, held))}
     folders -= {parent.as_posix() for name in [*names, *folders] for parent in PurePosixPath(name).parents}
-    offer = Offer(words, shared.offer.files, data_arguments, list_versions(), folders=sorted(folders) if names else [])
-    offer = replace(offer, is_ordered=True)
+    offer = Offer(words, shared.offer.files, data_arguments, folders=sorted(folders) if names else [])
+    offer = replace(offer, versions={"anabranch": __version__}, is_ordered=True)
     if name := offer.find_collision():
         raise UsageError(f"{name} differs from another name only in its case, as some systems forbid. Rename it.")
     rewritten = sorted(names & {*seen.written, *(earlier.rewritten if earlier else ())})

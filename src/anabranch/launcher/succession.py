@@ -1,15 +1,15 @@
 """`host --take-over`: another site continues a job whose host is gone, and its friends bring their checkpoints."""
 
 import os
-import sys
 from dataclasses import replace
 from pathlib import Path
 
 from anabranch.errors import UsageError
 from anabranch.launcher.command import format_command
-from anabranch.launcher.fetching import confirm
+from anabranch.launcher.environment import Environment
 from anabranch.launcher.folder import JobFolder, JobRecord, SiteFolder
 from anabranch.launcher.lines import say
+from anabranch.launcher.questions import confirm, has_terminal
 from anabranch.sites import Offer, SharedFiles, Token
 from anabranch.utils.formatting import format_name_list, shell_quote
 
@@ -47,6 +47,8 @@ def take_over(name: str) -> tuple[JobFolder, JobRecord]:
     except OSError:
         raise UsageError(f"The job's files are no longer in {run.folder}. Restore that folder.") from None
     os.environ.update(run.offer.variables if run.offer else {})
+    if environment := site.describe("").read_note("environment"):
+        os.environ.update(Environment(Path(environment)).list_variables())
     lineage = site.read_lineage()
     if lineage.hosts[-1:] != [token.name]:
         site.describe("").write_lineage(lineage._replace(hosts=[*lineage.hosts, token.name]))
@@ -70,7 +72,7 @@ def take_over(name: str) -> tuple[JobFolder, JobRecord]:
 
 def ask_to_publish() -> bool:
     """Return whether the user lets a job that was another's upload and report from this machine."""
-    if sys.stdin and sys.stdin.isatty():
+    if has_terminal():
         return confirm("May the command upload to a hub and report to trackers, with your logins?", "")
     say("This site uploads nothing to a hub, and reports to no tracker. --publish allows that, with your logins.")
     return False

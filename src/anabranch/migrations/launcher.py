@@ -11,7 +11,8 @@ from pathlib import Path, PureWindowsPath
 from typing import Any
 
 JOB_FORMAT = 7
-OFFER_FORMAT = 5
+OFFER_FORMAT = 6
+_RETIRED_FILES = 5
 _RELATIVE_PATHS = 5
 _DATA_RULE = 6
 
@@ -29,7 +30,7 @@ def upgrade_job_record(stored: Mapping[str, Any], folder_name: str) -> dict[str,
 
 def upgrade_shared_files(stored: Mapping[str, Any], kept: Path) -> dict[str, Any]:
     """Return an `offer.json` in today's form. Until format 4, `kept` had only the files that the job rewrites."""
-    if stored["format"] == OFFER_FORMAT:
+    if stored["format"] >= _RETIRED_FILES:
         return dict(stored)
     rewritten = [name for name, _, digest, _ in json.loads(stored["offer"])["files"] if Path(kept, digest).is_file()]
     return {"withdrawn": [], **stored, "rewritten": rewritten, "retired": {}}

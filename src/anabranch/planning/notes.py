@@ -21,6 +21,7 @@ from anabranch.sites import SITE_CONNECTIONS
 from anabranch.strategies import Strategy
 from anabranch.strategies.registry.declaration import declared_flags, get_capabilities, rule_of
 from anabranch.utils.formatting import format_bit_rate, format_count
+from anabranch.utils.launch_info import CENTRAL_SITE
 
 _UNEVEN = 1.15
 _COMMON_VOCABULARY = 50257
@@ -298,7 +299,9 @@ def describe_relay(job: Job) -> Iterator[str]:
         place = f"on a link of its own, with {format_bit_rate(job.relay.bandwidth)}"
     yield (
         f"The coordinator is {place}. It receives and sends {2 * (topology.workers - 1)} updates per round, at up to "
-        f"{format_bit_rate(RELAY_CAPACITY)} on one core. That leaves each worker "
+        f"{format_bit_rate(RELAY_CAPACITY)} on one core. That leaves each worker an effective "
         f"{format_bit_rate(left.bandwidth)}. The latency is that from a site to the coordinator, as "
         "`anabranch doctor --join` measures it."
     )
+    if job.relay.bandwidth is None and topology.workers > 2:
+        yield f"Set {CENTRAL_SITE}=1 for the site on the coordinator's machine, so that it averages for all."

@@ -318,7 +318,7 @@ class Planner:
             return replace(row, gpu_hours=hours, cost=cost)
         sent = row.bytes_between_sites or (row.bytes_between_workers if self.job.has_sites else None) or 0.0
         if topology.relay:
-            sent = (row.bytes_between_workers or 0.0) * topology.relay.count_exits(topology.ends)
+            sent = (row.bytes_between_workers or 0.0) * topology.relay.exits
         egress = sent * seconds / row.total_seconds / 1e9 * self.egress_price
         return replace(row, gpu_hours=hours, cost=(cost or 0.0) + egress, egress_cost=egress)
 

@@ -91,17 +91,23 @@ class RelayLink:
     headroom: float = 1.0
 
     def limit(self, link: Link, workers: int, sites: int) -> Link:
-        """Return the link that each of the `workers` has when all send at once. Each of the `sites` has `link`."""
+        """Return the link that each of the `workers` has when all send at once. Each of the `sites` has `link`.
+
+        The result is for an equal part of the bytes of a mean, although a coordinator's own site sends more.
+        """
         neighbors = workers / sites
-        if self.bandwidth is None:  # The link of its own site carries the traffic of all others.
-            rate, hops = link.bandwidth / max(neighbors, (workers - neighbors) / self.headroom), 1 if sites == 2 else 2
+        if self.bandwidth is None:  # The link of its own site carries one update to and from each other worker.
+            updates = max(neighbors, (workers - neighbors) / self.headroom)
+            rate = link.bandwidth / updates * max(1, 2 * (workers - 1) / workers)
+            hops = 1 if sites == 2 else 2
         else:
             rate, hops = min(link.bandwidth / neighbors, self.bandwidth / workers), 2
         return Link(hops * link.latency, min(rate, RELAY_CAPACITY / workers))
 
-    def count_exits(self, sites: int) -> float:
-        """Return how often a byte between two of the `sites` leaves a site or the coordinator, on average."""
-        return 2 * (sites - 1) / sites if self.bandwidth is None else 2.0
+    @property
+    def exits(self) -> int:
+        """The number of times that a byte between two sites leaves a site or the coordinator."""
+        return 1 if self.bandwidth is None else 2
 
 
 @dataclass(frozen=True)

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
         REGULAR,
         Commit,
         Position,
+        find_center,
         get_name,
         get_size,
         make_token,
@@ -102,6 +103,7 @@ if TYPE_CHECKING:
         Visit,
         fetch_files,
         fetch_offer,
+        report_absence,
         report_mismatch,
         visit_host,
     )
@@ -122,10 +124,12 @@ if TYPE_CHECKING:
         NoAddressAnswers,
         choose_address,
         find_token_address,
+        race_addresses,
         reach_coordinator,
         resolve_token,
     )
     from anabranch.sites.transport.relay.server import RelayServer
+    from anabranch.sites.transport.relay.tickets import Ticket, fetch_ticket
     from anabranch.sites.transport.relay.tokens import (
         Relay,
         Token,
@@ -218,6 +222,7 @@ __all__ = [
     "SiteSettings",
     "State",
     "StepClock",
+    "Ticket",
     "Token",
     "Tunnel",
     "TunnelSettings",
@@ -248,6 +253,8 @@ __all__ = [
     "fetch_final",
     "fetch_offer",
     "fetch_status",
+    "fetch_ticket",
+    "find_center",
     "find_coordinator",
     "find_name_problem",
     "find_place",
@@ -280,9 +287,11 @@ __all__ = [
     "parse_choice",
     "parse_relay_address",
     "plan_division",
+    "race_addresses",
     "reach_coordinator",
     "read_gain",
     "read_token",
+    "report_absence",
     "report_mismatch",
     "resolve_token",
     "send_final",
@@ -302,7 +311,7 @@ export_lazily(
         "sites.log.gain": "describe_gain read_gain",
         "sites.log.heartbeats": "choose_beat_seconds",
         "sites.transport.base": "SITE_CONNECTIONS LinkError",
-        "sites.log.job": "CLOSING ENDING HASH_BITS REGULAR Commit Position get_name get_size make_token",
+        "sites.log.job": "CLOSING ENDING HASH_BITS REGULAR Commit Position find_center get_name get_size make_token",
         "sites.log.origins": "UNKNOWN_MODEL",
         "sites.log.pace": "describe_balance describe_shares",
         "sites.log.step_clock": "StepClock",
@@ -330,18 +339,19 @@ export_lazily(
         "sites.transport.relay.local": "describe_listener listening_locally",
         "sites.transport.relay.server": "RelayServer",
         "sites.transport.relay.reaching": "NoAddressAnswers choose_address find_token_address reach_coordinator "
-        "resolve_token",
+        "race_addresses resolve_token",
         "sites.transport.relay.offer": (
             "MAX_COMMAND_CHARACTERS MAX_FILES Offer OfferedFile find_name_problem hash_file is_hash_seed "
             "is_variable_name"
         ),
         "sites.transport.relay.files": (
-            "FINISHED Reports SharedFiles Visit fetch_files fetch_offer report_mismatch visit_host"
+            "FINISHED Reports SharedFiles Visit fetch_files fetch_offer report_absence report_mismatch visit_host"
         ),
         "sites.transport.relay.finals": "fetch_final send_final",
         "sites.transport.tunnel.control": "Tunnel check_iroh describe_lost_relay describe_path describe_relay "
         "find_site_tunnel",
         "sites.transport.tunnel.messages": "TunnelSettings",
+        "sites.transport.relay.tickets": "Ticket fetch_ticket",
         "sites.transport.relay.transfer": "FileChanged",
         "sites.transport.relay.tokens": "Relay check_no_token find_relay is_relay_address "
         "check_relay_url parse_relay_address using_token check_same_coordinator "

@@ -36,9 +36,9 @@ class SiteProcesses:
         """Whether there are several processes, each with the whole model."""
         return self.size > 1 and not self.is_sharded
 
-    def make_site_id(self, name: str, token: str) -> str:
+    def make_site_id(self, name: str, token: str, *, is_central: bool = False) -> str:
         """Return the ID of a site of these processes."""
-        return make_site_id(name, token, self.size, is_sharded=self.is_sharded)
+        return make_site_id(name, token, self.size, is_sharded=self.is_sharded, is_central=is_central)
 
     def max(self, *numbers: int) -> list[int]:
         """Return the maximum of each of the `numbers` over the processes."""

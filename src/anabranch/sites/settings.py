@@ -144,7 +144,8 @@ class SiteSettings:
     def count_needed(self, job: Job) -> int:
         """Return the number of sites below which `job` waits now."""
         has_begun = job.position.round and job.position.history  # A run that began alone has steps, but no history.
-        return self.min_sites if has_begun else max(self.min_sites, self.start_sites, job.start_sites)
+        at_start = max(self.start_sites, job.start_sites) - job.excused
+        return self.min_sites if has_begun else max(self.min_sites, at_start)
 
     @property
     def site_size(self) -> int:

@@ -23,6 +23,9 @@ REPORT = "ANABRANCH_REPORT"
 STORE = "ANABRANCH_STORE"
 """Environment variable, set by the launcher of `--backend torch`: path of the ranks' rendezvous file."""
 
+CENTRAL_SITE = "ANABRANCH_CENTRAL_SITE"
+"""Environment variable that is 1 at the site which shares the coordinator's link. `anabranch host` sets it."""
+
 OWN_COORDINATOR = "ANABRANCH_OWN_COORDINATOR"
 """Environment variable, set by `anabranch host`: the address of its coordinator, which needs no proxy."""
 

@@ -519,6 +519,32 @@ def get_tree_cpu_seconds() -> float:
 # Command lines
 
 
+def wait_for_input(seconds: float) -> bool:
+    """Return whether the user has typed an answer in the terminal, after up to that many `seconds`."""
+    if sys.platform == "win32":
+        import msvcrt
+
+        time.sleep(seconds)
+        return msvcrt.kbhit()
+    import select
+
+    return bool(select.select([sys.stdin], [], [], seconds)[0])
+
+
+def discard_input() -> None:
+    """Forget what the user has typed in the terminal so far."""
+    if sys.platform == "win32":
+        import msvcrt
+
+        while msvcrt.kbhit():
+            msvcrt.getwch()
+        return
+    import termios
+
+    with suppress(termios.error):  # The terminal has been closed.
+        termios.tcflush(sys.stdin, termios.TCIFLUSH)
+
+
 def quote_argument(text: str) -> str:
     """Quote `text` as one argument for this system's shell."""
     if not IS_WINDOWS:

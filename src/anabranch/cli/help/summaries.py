@@ -101,8 +101,10 @@ Print a token with which a site joins a coordinator that has keys.
   --keys DIR   those of `anabranch coordinator`; default: this folder's `host`
   --address    HOST:PORT of the coordinator, which the site then need not type
   --read-only  a token for the status page, which cannot join the job
+  --lasting    a token for all jobs of this folder's `host`; takes --internet
 
 Examples:
+  anabranch invite west --lasting --internet
   anabranch invite east --keys keys --address hub.example.org:29400 > east.token
   anabranch invite monitor --keys keys --read-only
 
@@ -115,6 +117,7 @@ Train as one more site of a job that someone starts with `host` or `train`.
   TOKEN           a token from `anabranch host` or `invite`, or its file
                   Alone, it fetches the host's command and files.
   --yes           run that command without asking
+  --install       install its packages without asking, apart from your own
   COMMAND         a command of your own, which runs here as the site
   DATA            for a job of `train`: this site's text, table or images
   --device NAME   cpu or cuda; default: a GPU if there is one

@@ -8,8 +8,9 @@ both compressed, with error feedback on both sides. With codec Q, residual δ an
         send Q(v);  δ_i ← v - Q(v)                  v ← 1/n Σ Q(v_i) + δ
         g ← Q(v)                                    send Q(v) to all;  δ ← v - Q(v)
 
-Deviation: every rank is the server of one chunk, and does not compress its own contribution to that chunk. Without a
-codec, the result is bitwise identical to `Communicator.allreduce`, because the rows are added in rank order.
+Deviation: every rank is the server of one chunk, unless the link has a center, which then serves all. A server does not
+compress its own contribution. Without a codec, the result is bitwise identical to `Communicator.allreduce`, because the
+rows are added in rank order.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -19,7 +20,15 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Request, RequestGroup, SizedTag, exchanges_directly, has_long_link
+from anabranch.comm.base import (
+    Communicator,
+    Request,
+    RequestGroup,
+    SizedTag,
+    exchanges_directly,
+    has_long_link,
+    list_servers,
+)
 from anabranch.comm.compression.chunks import BLOCK, average_chunk, split_into_blocks, split_into_chunks
 from anabranch.comm.compression.codec import Codec, prepare_codec
 from anabranch.comm.compression.native_bucket import NativeBucket, uses_native_buckets
@@ -191,16 +200,20 @@ class BucketedMean:
 class ChunkedBucket:
     """One bucket of an allreduce: the slice `[start:stop]` of a flat tensor, and its messages in flight.
 
-    Each block of the slice is split into one chunk per rank. A rank averages its own chunks, and one message holds all
-    of them. Without a codec, the slice is one block, and its chunks themselves are the messages. Buffers are held only
-    while they are in flight.
+    Each block of the slice is split into one chunk per server. A server averages its own chunks, and one message holds
+    all of them. Without a codec, the slice is one block, and its chunks themselves are the messages. Buffers are held
+    only while they are in flight.
     """
 
     def __init__(self, comm: Communicator, start: int, stop: int, codec: Codec | None) -> None:
         self.start, self.stop = start, stop
         self._comm, self._codec = comm, codec
         # Each rank starts with its neighbor, so that the ranks do not all send to the same peer at once.
-        self._peers = [(comm.rank + step) % comm.size for step in range(1, comm.size)]
+        peers = [(comm.rank + step) % comm.size for step in range(1, comm.size)]
+        servers = list_servers(comm)
+        self._servers = peers if len(servers) == comm.size else [rank for rank in servers if rank != comm.rank]
+        self._is_server = comm.rank in servers
+        self._clients = peers if self._is_server else []
         self._x = self._error = _NOTHING
         self._messages: dict[int, Tensor] = {}  # For each rank's chunks: first this rank's values, then the mean.
         self._rows: dict[int, Tensor] = {}  # The other ranks' values for this rank's chunk.
@@ -210,17 +223,19 @@ class ChunkedBucket:
         self.kept: dict[int, tuple[int, Tensor]] | None = None
 
     @cached_property
-    def _chunks(self) -> list[tuple[slice, ...]]:
-        """The chunks of each rank."""
+    def _chunks(self) -> dict[int, tuple[slice, ...]]:
+        """The chunks of each server."""
+        servers = list_servers(self._comm)
         blocks = split_into_blocks(self.start, self.stop) if self._codec else [(self.start, self.stop)]
-        return list(zip(*(split_into_chunks(*block, self._comm.size) for block in blocks), strict=True))
+        chunks = zip(*(split_into_chunks(*block, len(servers)) for block in blocks), strict=True)
+        return dict(zip(servers, chunks, strict=True))
 
     def expect(self, x: Tensor) -> None:
         """Start the receives of both rounds before `begin`, so that no message waits for its receiver to ask for it."""
         self._x = x
         self._receive_rows()
         self._messages = {
-            rank: self._allocate(rank) if self._codec else x[self._chunks[rank][0]] for rank in self._peers
+            rank: self._allocate(rank) if self._codec else x[self._chunks[rank][0]] for rank in self._servers
         }
         self._receive_means()
 
@@ -230,7 +245,7 @@ class ChunkedBucket:
         This also starts receiving the other ranks' values for this rank's chunk.
         """
         comm, self._x, self._error = self._comm, x, error
-        for rank in self._peers:
+        for rank in self._servers:
             self._messages[rank] = self._encode(self._iter_values(rank), rank)
             self._sending.append(comm.isend(self._messages[rank], rank, _TO_SERVER))
         if self._row_receives is None:
@@ -238,12 +253,12 @@ class ChunkedBucket:
 
     def _receive_rows(self) -> None:
         comm = self._comm
-        self._rows = {rank: self._allocate(comm.rank) for rank in self._peers}
+        self._rows = {rank: self._allocate(comm.rank) for rank in self._clients}
         self._row_receives = RequestGroup([comm.irecv(row, rank, _TO_SERVER) for rank, row in self._rows.items()])
 
     def _receive_means(self) -> None:
         # A peer replies only after it has received all of this rank's values, so its reply can overwrite them.
-        self._mean_receives = RequestGroup([self._comm.irecv(self._messages[r], r, _TO_ALL) for r in self._peers])
+        self._mean_receives = RequestGroup([self._comm.irecv(self._messages[r], r, _TO_ALL) for r in self._servers])
 
     def try_serve(self) -> bool:
         """Do this rank's share of the averaging if its inputs have arrived, and return whether that share is done."""
@@ -283,8 +298,9 @@ class ChunkedBucket:
 
     def _serve(self) -> None:
         comm, messages = self._comm, self._messages
-        messages[comm.rank] = self._encode(self._average_rows(), comm.rank)
-        self._sending += [comm.isend(messages[comm.rank], rank, _TO_ALL) for rank in self._peers]
+        if self._is_server:
+            messages[comm.rank] = self._encode(self._average_rows(), comm.rank)
+        self._sending += [comm.isend(messages[comm.rank], rank, _TO_ALL) for rank in self._clients]
         if self._mean_receives is None:
             self._receive_means()
         self._rows, self._row_receives = {}, None
@@ -352,7 +368,8 @@ class _BundledBucket(_MetaBucket):
     def __init__(self, comm: Communicator, start: int, stop: int, codec: Codec | None) -> None:
         super().__init__(comm, start, stop, codec)
         hops = [comm.size * (2 * number + 1) // (2 * _BUNDLES) for number in range(_BUNDLES // 2)]
-        self._peers = [(comm.rank + hop) % comm.size for hop in (*hops, *(-hop for hop in reversed(hops)))]
+        self._servers = [(comm.rank + hop) % comm.size for hop in (*hops, *(-hop for hop in reversed(hops)))]
+        self._clients = self._servers
 
     def _allocate(self, rank: int) -> Tensor:  # noqa: ARG002
         message = super()._allocate(0)

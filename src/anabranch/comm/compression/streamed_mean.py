@@ -50,7 +50,7 @@ def weigh(x: Tensor, weight: float, out: Tensor) -> None:
 class StreamedMean:
     """The weighted mean over the ranks of `link`, which `run` stores in the flat host tensor `values`.
 
-    Two ranks send each other whole buckets if this `is_pair`. Otherwise each rank averages a chunk of every bucket.
+    Two ranks send each other whole buckets if this `is_pair`. Otherwise they average chunks, as `ChunkedBucket`.
 
     Attributes:
         residual: The residual of `codec` after `run`, or an empty tensor.

@@ -119,6 +119,13 @@ def _note_accesses(hosted: dict[str, Any]) -> None:
         if inner.startswith(root) and (kind == "written" or os.path.exists(inner)) and not _is_own(inner):
             _leave_receipt(hosted, "accesses", json.dumps([kind, inner[len(root) :].replace(os.sep, "/")]))
 
+    def note_module(path: object) -> None:
+        """List a file of a module, unless it is in a package that is already listed, as thousands are."""
+        if isinstance(path, str) and os.path.isabs(path) and ("package", os.path.dirname(path)) not in noted:
+            if os.path.basename(path) == "__init__.py":
+                noted.add(("package", os.path.dirname(path)))
+            _leave_receipt(hosted, "accesses", json.dumps(["modules", path]))
+
     def watch(event: str, arguments: tuple[Any, ...]) -> None:
         if event not in _ACCESSES:
             return
@@ -128,13 +135,15 @@ def _note_accesses(hosted: dict[str, Any]) -> None:
                 note("written" if is_written else "read", arguments[0])
                 note("written", arguments[0] if arguments[2] & os.O_RDWR else None)
             elif event in ("exec", "import"):
-                note("imported", arguments[0].co_filename if event == "exec" else arguments[1])
+                note("imported", path := arguments[0].co_filename if event == "exec" else arguments[1])
+                note_module(path)
             elif event == "os.rename":
                 note("written", arguments[1])
             elif not re.search(r"importlib|pkgutil|pkg_resources", sys._getframe(1).f_code.co_filename):
                 note("listed", arguments[0])
 
     _leave_receipt(hosted, "accesses", json.dumps(["commands", getattr(sys, "orig_argv", ["python"])]))
+    _leave_receipt(hosted, "accesses", *(json.dumps(["search_paths", os.path.abspath(path)]) for path in sys.path))
     sys.addaudithook(watch)
 
 
@@ -143,14 +152,18 @@ def _is_own(path: str) -> bool:
     return path.startswith(os.path.join(os.path.dirname(os.path.dirname(os.path.dirname(_FILE))), ""))
 
 
-def _note_missing(hosted: dict[str, Any], folder: str) -> None:
-    """Name the file or the module for lack of which the process has failed, as seen from the `folder` of its start."""
-    error = getattr(sys, "last_value", None)
+def _note_error(hosted: dict[str, Any], folder: str) -> None:
+    """Note the error that has ended the process, and any file that it lacks, as seen from the `folder` of its start."""
+    if not isinstance(error := getattr(sys, "last_value", None), Exception):
+        return
+    text = " ".join(str(error).split()).encode(errors="replace").decode()
+    _leave_receipt(hosted, "error", f"{type(error).__name__}: {text}" if text else type(error).__name__)
     names = []
     if isinstance(error, ModuleNotFoundError) and error.name:
         names = [error.name.replace(".", "/") + ending for ending in ("", ".py")]
     elif isinstance(error, OSError):  # Some libraries have the name only in their message.
         names = [str(error.filename)] if error.filename else re.findall(r"[^\s'\"]*[/.]\w[^\s'\"]*\w", str(error))[:8]
+        names = [name for name in names if not os.path.exists(name)]
     with suppress(ValueError):
         _leave_receipt(hosted, "missing", *(os.path.relpath(name, folder).replace(os.sep, "/") for name in names))
 
@@ -218,7 +231,7 @@ def _prepare_site(hosted: dict[str, Any]) -> None:
         _note_accesses(hosted)
     if hosted.get("snapshot"):
         import_module("anabranch_snapshot").follow_snapshot(hosted["snapshot"])
-    atexit.register(_note_missing, hosted, os.path.abspath(""))
+    atexit.register(_note_error, hosted, os.path.abspath(""))
     sys.meta_path.insert(0, _Finder(tables))
 
 

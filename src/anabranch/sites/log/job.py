@@ -53,7 +53,8 @@ HASH_BITS = 32
 
 MAX_SITE_SIZE = 4096
 
-_PROCESSES = re.compile(r"#[0-9a-f]*([sx])([1-9][0-9]{0,3})$")
+_PROCESSES = re.compile(r"#[0-9a-f]*h?([sx])([1-9][0-9]{0,3})$")
+_CENTRAL = re.compile(r"#[0-9a-f]*h")
 _ID_BITS = 48  # as many as `make_token` has
 _MAX_SITES = 1 << 16
 _MAX_SETBACKS = 32
@@ -173,9 +174,22 @@ def make_token() -> str:
     return secrets.token_hex(6)
 
 
-def make_site_id(name: str, token: str, size: int = 1, *, is_sharded: bool = False) -> str:
-    """Return the ID of a site, which tells its `size` and whether its processes shard the model or each hold a copy."""
-    return f"{name}#{token}" if size == 1 else f"{name}#{token}{'s' if is_sharded else 'x'}{size}"
+def make_site_id(name: str, token: str, size: int = 1, *, is_sharded: bool = False, is_central: bool = False) -> str:
+    """Return the ID of a site, which tells its `size` and whether its processes shard the model or each hold a copy.
+
+    It also tells whether the site `is_central`, which means that it shares the coordinator's link.
+    """
+    processes = "" if size == 1 else f"{'s' if is_sharded else 'x'}{size}"
+    return f"{name}#{token}{'h' if is_central else ''}{processes}"
+
+
+def find_center(sites: Sequence[str]) -> int | None:
+    """Return the index of the one of these `sites` that averages all chunks, or None if each averages its own.
+
+    Two sites send the same bytes either way, and need one trip less without a center.
+    """
+    central = [number for number, site in enumerate(sites) if _CENTRAL.search(site)]
+    return central[0] if central and len(sites) > 2 else None
 
 
 @lru_cache(maxsize=1024)
@@ -243,6 +257,7 @@ class Job:
         polls: The latest polls, by topic.
         notes: Those that a site may have yet to read, by topic.
         start_sites: Number of sites for which the first round waits.
+        excused: Number of those that have told the coordinator not to wait for them.
         splits: Whether the sites divide each batch.
     """
 
@@ -276,6 +291,7 @@ class Job:
     polls: dict[str, Poll] = field(default_factory=dict)
     notes: dict[str, Noted] = field(default_factory=dict)
     start_sites: int = 1
+    excused: int = 0
     splits: bool = False
 
     @classmethod

@@ -166,6 +166,7 @@ class Conditions(NamedTuple):
         has_different_data: Whether the sites split different data, on which local steps may pull apart.
         overlap_seconds: The time of sending that the backward pass of an exact step hides, or 0 if it hides none.
         codecs: Those from which exact steps may choose, the finest first.
+        has_center: Whether the coordinator's own site averages all chunks, so that its link limits a round.
     """
 
     weights: int
@@ -185,6 +186,13 @@ class Conditions(NamedTuple):
     has_different_data: bool = False
     overlap_seconds: float = 0.0
     codecs: tuple[str, ...] = _EXACT_CODECS
+    has_center: bool = False
+
+    def count_bytes(self, choice: Choice) -> float:
+        """Return the most bytes that a site sends in a round."""
+        if self.has_center:
+            return (self.sites - 1) * count_round_bytes(self.weights, 2, choice)
+        return count_round_bytes(self.weights, self.sites, choice)
 
     def keeping_result(self, *, is_half: bool) -> "Conditions":
         """Return these conditions for a job that must end as one machine would, on which it `is_half` precision."""
@@ -329,7 +337,7 @@ def _count_bytes_per_value(compress: str) -> float:
 
 
 def count_round_bytes(weights: int, sites: int, choice: Choice) -> float:
-    """Return the bytes that each of that many `sites` sends in a round."""
+    """Return the bytes that each of that many `sites` sends in a round, on average."""
     return 2 * (sites - 1) / sites * weights / choice.fragments * _count_bytes_per_value(choice.compress)
 
 
@@ -340,7 +348,7 @@ def predict_serving(sites: int, processes: int) -> float:
 
 def predict_wait(conditions: Conditions, choice: Choice) -> float:
     """Return the seconds for which training waits for each round."""
-    sending = count_round_bytes(conditions.weights, conditions.sites, choice) / conditions.bytes_per_second
+    sending = conditions.count_bytes(choice) / conditions.bytes_per_second
     if choice.is_exact:
         sending = max(0.0, sending - conditions.overlap_seconds / _MARGIN)
     serving = predict_serving(conditions.sites, conditions.all_processes) / _COORDINATOR_SHARE

@@ -19,6 +19,7 @@ data, the members open a few more connections, the *lanes*, which all of their p
     pages.py      the status as HTML and as Prometheus metrics
 
     offer.py      the command and the files of `anabranch host`, and files.py their transfer
+    tickets.py    the exchange of a lasting token for one of the present job
 
 Cryptography and sockets are those of Python's `ssl`, aiohttp and the package cryptography.
 """

@@ -22,7 +22,7 @@ from anabranch.sites.transport.relay import messages
 from anabranch.sites.transport.relay.frames import FrameConnection
 from anabranch.sites.transport.relay.local import find_local_socket
 from anabranch.sites.transport.relay.port import abort
-from anabranch.sites.transport.relay.tokens import Relay
+from anabranch.sites.transport.relay.tokens import LASTING_NAME, Relay
 from anabranch.utils.formatting import describe_socket_error
 from anabranch.utils.launch_info import OWN_COORDINATOR
 
@@ -149,10 +149,19 @@ def _cut(transport: asyncio.Transport) -> None:
 
 async def fetch_status(relay: Relay, seconds: float) -> dict[str, Any]:
     """Return the status of the job at `relay`. Raise a `DialError` if it has not arrived after `seconds`."""
+    return await fetch_json(relay, messages.STATUS_PATH, seconds)
+
+
+async def fetch_json(relay: Relay, path: str, seconds: float) -> dict[str, Any]:
+    """Return the object at that `path` of `relay`. Raise a `DialError` if it has not arrived after `seconds`."""
 
     async def fetch(call: _Call) -> dict[str, Any]:
         async with call.session.get(
-            f"{relay}{messages.STATUS_PATH}", headers=call.headers, raise_for_status=True
+            f"{relay}{path}",
+            headers=call.headers,
+            raise_for_status=True,
+            allow_redirects=False,
+            server_hostname=call.server_name,
         ) as response:
             return dict(await response.json())
 
@@ -164,7 +173,10 @@ async def probe(relay: Relay, seconds: float) -> Relay:
     """Return `relay` once it has shown the token's certificate. Raise a `DialError` after `seconds`."""
 
     async def fetch(call: _Call) -> Relay:
-        async with call.session.get(f"{relay}{messages.HEALTH_PATH}", raise_for_status=True, allow_redirects=False):
+        url = f"{relay}{messages.HEALTH_PATH}"
+        async with call.session.get(
+            url, raise_for_status=True, allow_redirects=False, server_hostname=call.server_name
+        ):
             return relay
 
     async with aclosing(_Call(relay)) as call:
@@ -176,6 +188,7 @@ class _Call:
 
     def __init__(self, relay: Relay, local_socket: Path | None = None) -> None:
         self.url = "http://localhost" if local_socket else str(relay)
+        self.server_name = LASTING_NAME if relay.token.is_lasting else None
         self._proxy = None if local_socket else find_proxy(relay)
         if self._proxy and (kind := self._proxy.partition("://")[0].lower()) != "http":
             variable = "HTTPS_PROXY" if "https" in urllib.request.getproxies() else "ALL_PROXY"

@@ -5,7 +5,8 @@ The coordinator answers with the offer, or with those bytes in order. A text fro
 instead names a file that is no longer the offered one.
 
 The site's text may also be "mismatch" and some words on how its program differs. Or it is "visit", the step that the
-site has saved, and 1 if it trains. The answer to that is the offer's edition, or "finished" once the job has.
+site has saved, and 1 if it trains. The answer to that is the offer's edition, or "finished" once the job has. With
+"absent", a site asks the job to begin without it.
 """
 
 import asyncio
@@ -39,6 +40,7 @@ from anabranch.sites.transport.relay.transfer import (
 )
 
 _OFFER = "offer"
+_ABSENT = "absent"
 FINISHED = "finished"
 _VISIT = re.compile(r"visit (\d{1,15}) ([01])")
 _MISMATCH = "mismatch "
@@ -82,11 +84,15 @@ class Reports:
     Attributes:
         mismatches: The words on each program that differs from the host's.
         visits: The last call of each.
+        failures: The last line of the error of each that has failed, and has not begun again.
+        excused: Those for which the job's start must not wait.
         is_finished: Whether the host's command has finished the job.
     """
 
     mismatches: dict[str, list[str]] = field(default_factory=dict)
     visits: dict[str, Visit] = field(default_factory=dict)
+    failures: dict[str, str] = field(default_factory=dict)
+    excused: set[str] = field(default_factory=set)
     is_finished: bool = False
 
 
@@ -97,6 +103,7 @@ async def serve_files(connection: web.WebSocketResponse, shared: SharedFiles, re
     """Answer one request of the site `name` for the `shared` offer or its files, or add its news to `reports`."""
     request = await receive_text(connection)
     if request == _OFFER:
+        reports.failures.pop(name, None)
         await connection.send_str(shared.offer.text)
     elif visit := _VISIT.fullmatch(request):
         is_finished = reports.is_finished
@@ -104,6 +111,9 @@ async def serve_files(connection: web.WebSocketResponse, shared: SharedFiles, re
             FINISHED if is_finished else await asyncio.to_thread(lambda: shared.offer.edition or shared.offer.digest)
         )
         reports.visits[name] = Visit(time.monotonic(), int(visit[1]), visit[2] == "1", is_finished)
+    elif request == _ABSENT:
+        reports.excused.add(name)
+        await connection.send_str("")
     elif request.startswith(_MISMATCH):
         reports.mismatches[name] = request.split()[1:][:_MAX_WORDS]
         await connection.send_str("")
@@ -173,6 +183,11 @@ async def visit_host(relay: Relay, saved: int, *, is_training: bool) -> str:
 async def report_mismatch(relay: Relay, words: Sequence[str]) -> None:
     """Tell the host at `relay` in some `words` how this site's program differs from its own, or raise a `DialError`."""
     await _ask(relay, _MISMATCH + " ".join(words[:_MAX_WORDS]), DIAL_SECONDS)
+
+
+async def report_absence(relay: Relay) -> None:
+    """Ask the host at `relay` not to wait for this site, or raise a `DialError`."""
+    await _ask(relay, _ABSENT, DIAL_SECONDS)
 
 
 async def _ask(relay: Relay, request: str, seconds: float) -> str:

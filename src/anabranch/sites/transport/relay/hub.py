@@ -6,7 +6,7 @@ This module does no input or output. The server hands it the messages of each `S
 import json
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import Any
 
@@ -194,6 +194,12 @@ class Hub:
         if site in self.job.members:
             self._apply(Drop(attempt=self.job.attempt, sites={site: reason}, id=make_token()))
         self._apply(Forget(site=site))
+
+    def excuse(self, count: int) -> None:
+        """Let a job that has been started begin without `count` of the sites for which it waits."""
+        if self.job.attempt and self.job.excused < count:
+            self.job = replace(self.job, excused=count)  # The sites get it with the answers to their heartbeats.
+            self._on_change(self.job)
 
     def tick(self) -> None:
         """Advance the silence of the heartbeats, and forget the sites that have gone. Call this regularly."""

@@ -10,6 +10,7 @@ Each change creates or renames one entry, so `invite` and `revoke` need no lock 
 
 import datetime
 import hashlib
+import hmac
 import json
 import secrets
 import ssl
@@ -64,6 +65,10 @@ class KeyFolder:
         return self.path / "tls" / "key.pem"
 
     @property
+    def _tunnel_key(self) -> Path:
+        return self.path / "tls" / "tunnel.key"
+
+    @property
     def _tokens(self) -> Path:
         return self.path / "tokens"
 
@@ -102,16 +107,20 @@ class KeyFolder:
 
     def read_tunnel_secret(self) -> bytes:
         """Return the secret key of the coordinator's tunnel, which is made at the first call."""
-        path = self._key.with_name("tunnel.key")
+        if not self._tunnel_key.exists():
+            self.write_tunnel_secret(secrets.token_bytes(SECRET_BYTES))
         with self._reporting_errors():
-            if not path.exists():
-                partial = path.with_name(f".tunnel-{secrets.token_hex(4)}")
-                _write_private(partial, secrets.token_bytes(SECRET_BYTES))
-                rename(partial, path)
-            secret = path.read_bytes()
+            secret = self._tunnel_key.read_bytes()
         if len(secret) != SECRET_BYTES:
             raise self._make_damage_error()
         return secret
+
+    def write_tunnel_secret(self, secret: bytes) -> None:
+        """Replace the secret key of the coordinator's tunnel."""
+        partial = self._tunnel_key.with_name(f".tunnel-{secrets.token_hex(4)}")
+        with self._reporting_errors():
+            _write_private(partial, secret)
+            rename(partial, self._tunnel_key)
 
     def find_tunnel(self, relay: str | None) -> TunnelAddress | None:
         """Return how sites find the coordinator's tunnel at the `relay` with that URL, if it has one."""
@@ -126,10 +135,28 @@ class KeyFolder:
         """Return a new token for `name`. Its secret is not stored, and earlier tokens of that name stay valid."""
         check_name(name)
         token = Token(name, self.read_fingerprint(), encode_bytes(secrets.token_bytes(SECRET_BYTES)))
+        self._record(name, token.secret, is_read_only=is_read_only)
+        return token
+
+    def admit(self, lasting: Invitation) -> Token:
+        """Return the token for this coordinator that belongs to a `lasting` one. It is the same at each call.
+
+        Its secret depends on the private key, so that nobody knows it without having been admitted.
+        """
+        secret = encode_bytes(hmac.digest(self._key.read_bytes(), lasting.digest.encode(), "sha256"))
+        if not (self.find(secret) or self.was_revoked(secret)):
+            self._record(lasting.name, secret, is_read_only=False)
+        return Token(lasting.name, self.read_fingerprint(), secret)
+
+    def _record(self, name: str, secret: str, *, is_read_only: bool) -> None:
         content = json.dumps({"format": _FORMAT, "name": name, "read_only": is_read_only})
         with self._reporting_errors():
-            _write_private(self._tokens / f"{_hash_secret(token.secret)}.json", content.encode())
-        return token
+            (path := self._tokens / f"{_hash_secret(secret)}.json").touch(_PRIVATE_FILE)
+            path.write_text(content, "ascii")
+
+    def has_name(self, name: str) -> bool:
+        """Return whether `name` has a valid token."""
+        return any(each.name == name for each in self.list_invitations())
 
     def revoke(self, name: str) -> int:
         """Make all tokens of `name` invalid, and return their number."""

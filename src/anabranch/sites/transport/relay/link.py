@@ -10,7 +10,7 @@ from torch import Tensor
 from anabranch.comm.base import Request, RequestGroup
 from anabranch.comm.long_link import SMALL_BYTES, LinkMeter, LongLink, choose_connections
 from anabranch.comm.torch.group import as_bytes
-from anabranch.sites.log.job import Job
+from anabranch.sites.log.job import Job, find_center
 from anabranch.sites.transport.base import BaseConnections
 from anabranch.sites.transport.relay import messages
 from anabranch.sites.transport.relay.client import RelayClient
@@ -129,6 +129,7 @@ class RelayLink(LongLink):
     def __init__(self, streams: Streams, lanes: int, round_trip: float, meter: LinkMeter) -> None:
         super().__init__(streams.connections.rank(), streams.connections.size(), lanes, round_trip, meter)
         self._streams = streams
+        self.center = find_center(streams.connections.sites)
 
     def _start_sending(self, x: Tensor, to: int, tag: int) -> Request:
         return self._streams.send(_view_bytes(x), to, tag)

@@ -27,6 +27,7 @@ LANE_PATH = "/v1/lane"
 ECHO_PATH = "/v1/echo"
 FILES_PATH = "/v1/files"
 FINALS_PATH = "/v1/finals"
+TICKET_PATH = "/v1/ticket"
 STATUS_PATH = "/status.json"
 HEALTH_PATH = "/healthz"
 
@@ -62,7 +63,7 @@ HEADER_BYTES = _HEADER.size
 MAX_FRAME_BYTES = HEADER_BYTES + MAX_PART_BYTES
 
 _MAX_STRING = 1000
-_PROCESS = re.compile(rf"({SITE_NAME.pattern})#[0-9a-f]{{1,32}}(?:[sx][1-9][0-9]{{0,3}})?#(0|[1-9][0-9]{{0,3}})")
+_PROCESS = re.compile(rf"({SITE_NAME.pattern})#[0-9a-f]{{1,32}}h?(?:[sx][1-9][0-9]{{0,3}})?#(0|[1-9][0-9]{{0,3}})")
 _Scalar = str | float | bool | None
 _SITE_EVENTS = {each.kind: each for each in SITE_EVENTS}
 

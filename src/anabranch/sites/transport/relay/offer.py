@@ -21,12 +21,15 @@ SEEDS = 1 << 32
 MAX_NAME_BYTES = 160  # Windows allows 260 characters with the folder.
 
 # Format 1 had no seeds, variables or fingerprint, 2 no folders or edition, 3 no origin, and 4 no order or own data.
-_FORMAT = 5
+# Format 5 had the versions of some known libraries, whether or not the job imported them.
+_FORMAT = 6
 _MAX_HOSTS = 100
-_MAX_VERSIONS = 100
+_MAX_VERSIONS = 1000
 _BLOCK_BYTES = 1 << 20
 _HASH = re.compile(r"[0-9a-f]{64}")
-_VERSION = re.compile(r"[0-9][\w.+!]{0,60}", re.ASCII)
+# Whatever matches these two is a plain requirement to pip, and never an option, a URL or the name of an archive.
+_PACKAGE = re.compile(r"[a-z0-9]([a-z0-9-]{0,98}[a-z0-9])?")
+_VERSION = re.compile(r"(\d{1,9}!)?\d{1,20}(\.\d{1,20}){0,7}([._-]?(a|b|rc|post|dev)\d{0,20}){0,3}", re.ASCII)
 _FORBIDDEN = re.compile(r'[\\<>:"|?*]')
 _STATE = re.compile(r"\.(anabranch|git)$", re.IGNORECASE)  # The launcher and git would obey what is in these.
 _DEVICE = re.compile(r"(CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(COM|LPT)[0-9¹²³]) *(\..*)?", re.IGNORECASE)
@@ -49,7 +52,7 @@ class Offer:
         command: The program and its arguments.
         files: The files that it needs in its working folder.
         data_arguments: If the job is one of `anabranch train` that needs only data, the arguments that name those.
-        versions: The releases of the host's training libraries, by their names.
+        versions: The release of Anabranch, and those of the packages that the command imports, by their names.
         seed: The job's seed for the global generators, if it has one.
         hash_seed: The job's PYTHONHASHSEED, if it has one.
         variables: The environment variables that the host has chosen to send.
@@ -60,6 +63,7 @@ class Offer:
         hosts: In that case, the names of the sites that have been its host, the present one last.
         is_ordered: Whether the files are in the order in which the host's folders list them.
         has_own_data: Whether a site may have other examples than the host.
+        unindexed: The names of the packages that the host has from a folder or a URL, and not from an index.
     """
 
     command: Sequence[str]
@@ -76,10 +80,12 @@ class Offer:
     hosts: Sequence[str] = ()
     is_ordered: bool = False
     has_own_data: bool = False
+    unindexed: Sequence[str] = ()
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "folders", tuple(self.folders))
         object.__setattr__(self, "hosts", tuple(self.hosts))
+        object.__setattr__(self, "unindexed", tuple(self.unindexed))
 
     @property
     def text(self) -> str:
@@ -100,7 +106,7 @@ class Offer:
         except (ValueError, RecursionError):
             raise _make_error("it is not JSON") from None
         match content:
-            case {"format": 1 | 2 | 3 | 4 | 5, "command": command, "files": list(files), "versions": dict(versions)}:
+            case {"format": 1 | 2 | 3 | 4 | 5 | 6, "command": command, "files": list(files), "versions": dict()}:
                 data_arguments = content.get("data_arguments")
             case _:
                 raise _make_error(f"it does not have format {_FORMAT}")
@@ -108,9 +114,8 @@ class Offer:
             raise _make_error(f"its command is not a list of texts with at most {MAX_COMMAND_CHARACTERS:,} characters")
         if len(files) > MAX_FILES:
             raise _make_error(f"it has {len(files):,} files, and the limit is {MAX_FILES:,}")
-        known = {name: x for name, x in versions.items() if isinstance(x, str) and _VERSION.fullmatch(x)}
-        offer = cls(command, [*map(_parse_file, files)], data_arguments, dict([*known.items()][:_MAX_VERSIONS]))
-        offer = _add_folders(offer, content)
+        offer = cls(command, [*map(_parse_file, files)], data_arguments)
+        offer = _add_packages(_add_folders(offer, content), content)
         offer = replace(
             offer, is_ordered=bool(content.get("is_ordered")), has_own_data=bool(content.get("has_own_data"))
         )
@@ -173,6 +178,14 @@ def _add_folders(offer: Offer, content: Mapping[str, Any]) -> Offer:
     if not (is_list and all(isinstance(name, str) and not find_name_problem(name) for name in folders)):
         raise _make_error("a folder has no valid name")
     return replace(offer, folders=folders, edition=edition if _HASH.fullmatch(str(edition)) else "")
+
+
+def _add_packages(offer: Offer, content: Mapping[str, Any]) -> Offer:
+    entries = [*content["versions"].items()][:_MAX_VERSIONS]
+    versions = {name: x for name, x in entries if _PACKAGE.fullmatch(name) and type(x) is str and _VERSION.fullmatch(x)}
+    unindexed = content.get("unindexed")
+    names = [name for name in versions if isinstance(unindexed, list) and name in unindexed]
+    return replace(offer, versions=versions, unindexed=names)
 
 
 def _add_program_settings(offer: Offer, content: Mapping[str, Any]) -> Offer:

@@ -68,6 +68,7 @@ def render_page(status: Status) -> str:
     drops = "".join(
         f"<li>{_format_time(drop['time'])} {_to_html(format_drop(drop))}</li>" for drop in reversed(status["drops"])
     )
+    failures = "".join(f'<p class="bad">{_to_html(line)}</p>' for line in list_failures(status))
     return f"""<!doctype html>
 <html lang="en"><head><meta charset="utf-8"><meta http-equiv="refresh" content="{_REFRESH_SECONDS}">
 <meta name="viewport" content="width=device-width, initial-scale=1">
@@ -76,12 +77,17 @@ def render_page(status: Status) -> str:
 <p class="note">{_format_time(status["time"])} · {relayed} relayed ·
 <a href="status.json">JSON</a> · <a href="metrics">metrics</a></p>
 <p>{_to_html(format_times(status))}</p>
-<h2>Sites</h2>{_render_sites(status)}
+<h2>Sites</h2>{_render_sites(status)}{failures}
 <h2>Training loss by round</h2>{_render_chart(status["losses"])}
 <h2>Options of the job</h2>{_render_options(status)}
 <h2>When sites were dropped</h2>{f"<ul>{drops}</ul>" if drops else '<p class="note">No site has been dropped.</p>'}
 </body></html>
 """
+
+
+def list_failures(status: Status) -> list[str]:
+    """Return a line for each site whose launcher has reported an error. It has untrusted text."""
+    return [f"The site {name} has failed: {line}" for name, line in status.get("relay", {}).get("failures", {}).items()]
 
 
 def _to_html(text: str) -> str:

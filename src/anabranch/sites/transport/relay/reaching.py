@@ -37,11 +37,8 @@ def choose_address(token: Token) -> str | None:
 
 def reach_coordinator(token: Token) -> str:
     """Return the first address of `token` that answers with its certificate. No request has the secret."""
-    assert token.address is not None
-    host, port = parse_relay_address(token.address)
     with ThreadPoolExecutor(1) as thread:  # A notebook's own thread already runs an event loop.
-        relays = [Relay(each, port, token) for each in token.hosts or [host]]
-        return thread.submit(asyncio.run, _race(relays)).result()
+        return thread.submit(asyncio.run, race_addresses(token)).result()
 
 
 async def _probe_tunnel(token: Token, others: list[asyncio.Task[Relay]]) -> Relay:
@@ -55,11 +52,14 @@ async def _probe_tunnel(token: Token, others: list[asyncio.Task[Relay]]) -> Rela
     return await probe(Relay(*parse_relay_address(tunnel.address), token), _TUNNEL_SECONDS)
 
 
-async def _race(relays: list[Relay]) -> str:
+async def race_addresses(token: Token) -> str:
+    """Like `reach_coordinator`, in the caller's event loop, where Ctrl-C ends it at once."""
     from anabranch.sites.transport.relay.dialer import DialError, probe  # It loads aiohttp.
 
+    assert token.address is not None
+    host, port = parse_relay_address(token.address)
+    relays = [Relay(each, port, token) for each in token.hosts or [host]]
     tasks = [asyncio.create_task(probe(relay, _ANSWER_SECONDS)) for relay in relays]
-    token = relays[0].token
     if token.hosts and token.tunnel:
         tasks.append(asyncio.create_task(_probe_tunnel(token, [*tasks])))
     obstacle = ""
@@ -76,7 +76,6 @@ async def _race(relays: list[Relay]) -> str:
         for each in tasks:
             each.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-    port = relays[0].port
     hosts = format_name_list([relay.host for relay in relays])
     causes = {each.cause: each for each in failures}
     remedy = (

@@ -4,6 +4,7 @@ import asyncio
 import base64
 import errno
 import logging
+import secrets
 import socket
 import threading
 import time
@@ -27,6 +28,7 @@ from anabranch.sites.transport.relay.keys import Invitation, KeyFolder
 from anabranch.sites.transport.relay.messages import Malformed
 from anabranch.sites.transport.relay.port import Port, abort
 from anabranch.sites.transport.relay.switch import End, Switch, list_sites
+from anabranch.sites.transport.relay.tickets import Ticket, add_lasting_certificate
 from anabranch.sites.transport.tunnel.messages import State
 
 MAX_PER_TOKEN = 1024
@@ -87,7 +89,7 @@ class RelayServer:
     without TLS, which only its own user may be able to reach.
 
     It keeps the results of trainings where `find_final` says, or else in a temporary folder. A tunnel connects to
-    its `tunnel_listener`.
+    its `tunnel_listener`. A token of the `lasting` keys gets a ticket and the status, and nothing else.
 
     Attributes:
         status: The job's latest status, as `JobMonitor` describes it, with the relay's own figures under "relay".
@@ -103,6 +105,7 @@ class RelayServer:
         local_listener: socket.socket | None = None,
         find_final: FindFinal | None = None,
         tunnel_listener: socket.socket | None = None,
+        lasting: KeyFolder | None = None,
     ) -> None:
         self.read_tunnel: Callable[[], State] = State
         self._sources = dict[str, str]()  # of each site's latest control connection
@@ -114,6 +117,10 @@ class RelayServer:
         self._listener = listener
         self._keys = keys
         self._context = keys.make_context()
+        self._lasting = lasting
+        self._start = secrets.token_hex(8)
+        if lasting:
+            add_lasting_certificate(self._context, lasting)
         self._monitor = JobMonitor()
         self._hub = Hub(self._follow)
         self._switch = Switch(self._blame)
@@ -167,6 +174,7 @@ class RelayServer:
                 self._expel_revoked()
                 self._measure_load()
                 self.status = self._make_status()  # before the hub forgets the last heartbeats of sites that have left
+                self._hub.excuse(len(self.reports.excused))
                 self._hub.tick()
         finally:
             for task in accepting:
@@ -187,6 +195,8 @@ class RelayServer:
         tunnel = self.read_tunnel()
         if paths := {name: tunnel.paths[x] for name, x in self._sources.items() if x in tunnel.paths}:
             relay |= {"paths": paths, "url": tunnel.relay}
+        if failures := self.reports.failures.copy():
+            relay["failures"] = failures
         hub = self._hub
         return self._monitor.observe(hub.job, hub.heartbeats, hub.list_departed(), hub.find_definition()) | {
             "relay": relay
@@ -232,12 +242,14 @@ class RelayServer:
             route = routes.get(request.path)
             if request.path == messages.HEALTH_PATH:
                 response = web.Response(text="ok\n", headers={"Server": "-"})
+            elif request.path == messages.TICKET_PATH:
+                response = await self._serve_ticket(request)
             elif route is None:
                 # A browser repeats a password by itself, even for a script from another site. So it can only read.
-                self._authenticate(request, allows_password=True)
+                self._authenticate(request, [self._keys, *self._list_lasting()], allows_password=True)
                 response = self._serve_status(request)
             else:
-                guest = self._admit(request, self._authenticate(request, allows_password=False))
+                guest = self._admit(request, self._authenticate(request, [self._keys], allows_password=False))
                 try:
                     return await route(guest)
                 finally:
@@ -250,7 +262,10 @@ class RelayServer:
         response.force_close()
         return response
 
-    def _authenticate(self, request: web.BaseRequest, *, allows_password: bool) -> Invitation:
+    def _list_lasting(self) -> list[KeyFolder]:
+        return [self._lasting] if self._lasting and self._lasting.certificate.exists() else []
+
+    def _authenticate(self, request: web.BaseRequest, folders: list[KeyFolder], *, allows_password: bool) -> Invitation:
         scheme, _, text = request.headers.get("Authorization", "").partition(" ")
         if scheme.lower() == "basic" and allows_password:
             try:
@@ -262,9 +277,10 @@ class RelayServer:
             raise _Refusal("unknown")
         secret = text.strip().rpartition(".")[2]  # Sites send only the secret, and other programs the whole token.
         try:
-            if invitation := self._keys.find(secret):
-                return invitation
-            raise _Refusal("revoked" if self._keys.was_revoked(secret) else "unknown")
+            for keys in folders:
+                if invitation := keys.find(secret):
+                    return invitation
+            raise _Refusal("revoked" if any(keys.was_revoked(secret) for keys in folders) else "unknown")
         except OSError as error:  # A valid token must not be called wrong, which would end its site.
             raise _Refusal("full" if error.errno in (errno.EMFILE, errno.ENFILE) else "keys") from None
 
@@ -298,6 +314,16 @@ class RelayServer:
         if _HTTP_STATUS[reason] == 401:
             headers["WWW-Authenticate"] = 'Basic realm="Anabranch: enter a token as the password"'
         return web.Response(status=_HTTP_STATUS[reason], text=text, headers=headers)
+
+    async def _serve_ticket(self, request: web.BaseRequest) -> web.Response:
+        invitation = self._authenticate(request, self._list_lasting(), allows_password=False)
+        if (shared := await asyncio.to_thread(self._read_shared)) is None:
+            raise _Refusal("stale")  # Any refusal of the token itself would end the site's wait.
+        version = f"{self._start} {await asyncio.to_thread(lambda: shared.offer.digest)}"
+        token = self._keys.admit(invitation)
+        # `revoke` ends the lasting token first, so it either finds the job's token, or is noticed here.
+        self._authenticate(request, self._list_lasting(), allows_password=False)
+        return web.json_response(Ticket(token, version, self.reports.is_finished).to_json())
 
     def _serve_status(self, request: web.BaseRequest) -> web.Response:
         if request.method not in ("GET", "HEAD"):

@@ -23,11 +23,15 @@ SECRET_BYTES = 32
 _ADDRESSED_PREFIX = "anabranch2."
 _HOSTED_PREFIX = "anabranch3."
 _TUNNELED_PREFIX = "anabranch4."
-_PLACED_PREFIXES = (_ADDRESSED_PREFIX, _HOSTED_PREFIX, _TUNNELED_PREFIX)
+_LASTING_PREFIX = "anabranch5."
+_PLACED_PREFIXES = (_ADDRESSED_PREFIX, _HOSTED_PREFIX, _TUNNELED_PREFIX, _LASTING_PREFIX)
 _RELAY_URL = re.compile(r"https?://(?:[A-Za-z0-9.-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])(?::[1-9][0-9]{0,4})?/?")
-_FORM = re.compile(r"anabranch(?:1|[234]\.([\w-]+))\.([\w-]+)\.([\w-]{43})\.([\w-]{43})", re.ASCII)
+_FORM = re.compile(r"anabranch(?:1|[2-5]\.([\w-]+))\.([\w-]+)\.([\w-]{43})\.([\w-]{43})", re.ASCII)
 MAX_ADDRESSES = 8
 """The number of addresses in a token."""
+
+LASTING_NAME = "lasting.anabranch.invalid"
+"""The server name in TLS with which a lasting token asks for the folder's certificate, in place of the job's."""
 
 _MAX_FILE_BYTES = 4096
 _SCHEME = "https://"
@@ -53,6 +57,7 @@ class Token:
         hosts: In a token from `anabranch host`, the names and IP addresses that may reach the port of `address`. Its
             own is the first. Such a token is of version 3, and its coordinator offers the job's command and files.
         tunnel: The way to a host whose `hosts` do not answer. Such a token is of version 4.
+        is_lasting: Whether it only fetches a token for each job of the host's folder. Such a token is of version 5.
     """
 
     name: str
@@ -61,6 +66,7 @@ class Token:
     address: str | None = None
     hosts: tuple[str, ...] = ()
     tunnel: TunnelAddress | None = None
+    is_lasting: bool = False
 
     @classmethod
     def parse(cls, text: str, source: str) -> "Token":
@@ -68,14 +74,14 @@ class Token:
         if match := _FORM.fullmatch(strip_invitation(text)):
             with suppress(ValueError, UsageError):
                 if SITE_NAME.fullmatch(name := _decode(match[2]).decode()):
-                    token = cls(name, _decode(match[3]), match[4])
+                    token = cls(name, _decode(match[3]), match[4], is_lasting=match[0].startswith(_LASTING_PREFIX))
                     place = _decode(match[1] or "").decode()
-                    if match[0].startswith(_TUNNELED_PREFIX):
+                    if match[0].startswith(_TUNNELED_PREFIX) or (token.is_lasting and " " in place):
                         place, key, relay = place.split()
                         if len(_decode(key)) != SECRET_BYTES:
                             raise ValueError(key)
                         token = replace(token, tunnel=TunnelAddress(_decode(key), check_relay_url(relay)))
-                    if match[0].startswith((_HOSTED_PREFIX, _TUNNELED_PREFIX)):
+                    if match[0].startswith((_HOSTED_PREFIX, _TUNNELED_PREFIX, _LASTING_PREFIX)):
                         return token.with_hosts(place)
                     return token.with_address(place) if match[1] else token
         prefix = ANY_TOKEN_PREFIX.search(text)
@@ -101,7 +107,8 @@ class Token:
             place = f"{','.join(map(format_host, self.hosts))}:{parse_relay_address(self.address)[1]}"
             if self.tunnel:
                 place = f"{place} {encode_bytes(self.tunnel.key)} {self.tunnel.relay}"
-            prefix = f"{_TUNNELED_PREFIX if self.tunnel else _HOSTED_PREFIX}{encode_bytes(place.encode())}."
+            version = _LASTING_PREFIX if self.is_lasting else _TUNNELED_PREFIX if self.tunnel else _HOSTED_PREFIX
+            prefix = f"{version}{encode_bytes(place.encode())}."
         elif self.address:
             prefix = f"{_ADDRESSED_PREFIX}{encode_bytes(self.address.removeprefix(_SCHEME).encode())}."
         return f"{prefix}{encode_bytes(self.name.encode())}.{encode_bytes(self.fingerprint)}.{self.secret}"
@@ -120,6 +127,10 @@ class Relay:
 
     def choose_name(self, site: str | None) -> str:
         """Return the name of this site, which is the token's. Raise a `UsageError` if the user's `site` is another."""
+        if self.token.is_lasting:
+            raise UsageError(
+                "A lasting token works only with `anabranch join`. Use that, or ask for an ordinary token."
+            )
         if site not in (None, self.token.name):
             raise UsageError(
                 f"This site is named {site}, but its token is for {self.token.name}. Remove {flag('site')}, or use the "

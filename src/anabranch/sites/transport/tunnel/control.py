@@ -12,7 +12,7 @@ from dataclasses import asdict, replace
 from urllib.parse import urlsplit
 
 from anabranch.errors import UsageError
-from anabranch.sites.transport.relay.tokens import Token
+from anabranch.sites.transport.relay.tokens import Token, TunnelAddress
 from anabranch.sites.transport.tunnel.messages import DIRECT, State, TunnelSettings
 from anabranch.utils.launch_info import OWN_COORDINATOR
 
@@ -21,7 +21,7 @@ PATH_REMEDY = "For a direct path, turn on UPnP in either router, or use a networ
 _RESTART_SECONDS = 1.0
 _CLOSING_SECONDS = 5.0
 _PUBLIC_DOMAINS = (".iroh.link", ".iroh.network")
-_site_tunnels = dict[bytes, "Tunnel"]()  # by the coordinator's fingerprint
+_site_tunnels = dict[TunnelAddress | None, "Tunnel"]()  # All jobs of a lasting token share one.
 
 
 def check_iroh() -> None:
@@ -108,15 +108,15 @@ class Tunnel:
 def open_site_tunnel(token: Token) -> Tunnel:
     """Return this process's tunnel to the host of `token`, which opens at the first call."""
     assert token.tunnel is not None
-    if token.fingerprint not in _site_tunnels:
-        _site_tunnels[token.fingerprint] = Tunnel(TunnelSettings(token.tunnel.relay, host=token.tunnel.key.hex()))
-        os.environ[OWN_COORDINATOR] = _site_tunnels[token.fingerprint].address  # No proxy leads there.
-    return _site_tunnels[token.fingerprint]
+    if token.tunnel not in _site_tunnels:
+        _site_tunnels[token.tunnel] = Tunnel(TunnelSettings(token.tunnel.relay, host=token.tunnel.key.hex()))
+        os.environ[OWN_COORDINATOR] = _site_tunnels[token.tunnel].address  # No proxy leads there.
+    return _site_tunnels[token.tunnel]
 
 
 def find_site_tunnel(token: Token) -> Tunnel | None:
     """Return the tunnel that this process has opened for `token`, if any."""
-    return _site_tunnels.get(token.fingerprint)
+    return _site_tunnels.get(token.tunnel)
 
 
 def describe_relay(url: str) -> str:

@@ -243,7 +243,7 @@ async def _run(settings: TunnelSettings) -> None:
     await asyncio.wait([input_ends, serving], return_when=asyncio.FIRST_COMPLETED)
     if serving.done():
         serving.result()
-    await asyncio.sleep(_TICK_SECONDS)  # The last answers are still on their way.
+    await asyncio.sleep(_TICK_SECONDS)  # The last answers have yet to arrive.
     with suppress(TimeoutError):
         await asyncio.wait_for(endpoint.close(), _CLOSING_SECONDS)
 

@@ -1,4 +1,4 @@
-"""What a tunnel's process and its owner tell each other."""
+"""The messages between a tunnel's process and its owner."""
 
 from dataclasses import dataclass, field
 
