@@ -25,6 +25,14 @@ def to_bfloat16(x: Array, error: Array, message: Array) -> None:
 
 
 @compiled
+def average_bfloat16(message: Array, other_message: Array, out: Array) -> None:
+    """Store the mean of two messages of `to_bfloat16` in the flat array `out`."""
+    precise = out.dtype.type
+    for i in range(len(out)):
+        out[i] = (precise(load(message[i])) + precise(load(other_message[i]))) * precise(0.5)
+
+
+@compiled
 def to_int8(x: Array, error: Array, scales: Array, message: Array) -> None:
     """Quantize x + error to int8 in `message`, with one scale per block, and store the rounding error in `error`.
 
@@ -49,10 +57,27 @@ def to_int8(x: Array, error: Array, scales: Array, message: Array) -> None:
 def from_int8(scales: Array, message: Array, out: Array) -> None:
     """Dequantize the int8 `message` with its per-block `scales` into the flat array `out`."""
     for block in range(len(scales)):
-        window = slice(block * BLOCK, (block + 1) * BLOCK)
-        codes, decoded = message[window], out[window]
-        for i in range(len(decoded)):
-            decoded[i] = scales[block] * np.float32(codes[i])
+        _decode_block(scales, message, block, out[block * BLOCK : (block + 1) * BLOCK])
+
+
+@compiled
+def average_int8(scales: Array, message: Array, other_scales: Array, other_message: Array, out: Array) -> None:
+    """Store the mean of two messages of `to_int8` in the flat array `out`."""
+    rows = np.empty((2, BLOCK), out.dtype)
+    for block in range(len(scales)):
+        part = out[block * BLOCK : (block + 1) * BLOCK]
+        _decode_block(scales, message, block, rows[0, : len(part)])
+        _decode_block(other_scales, other_message, block, rows[1, : len(part)])
+        for i in range(len(part)):  # In one loop with the products, this sum would be fused with one of them.
+            part[i] = (rows[0, i] + rows[1, i]) * out.dtype.type(0.5)
+
+
+@kernel_helper
+def _decode_block(scales: Array, message: Array, block: int, out: Array) -> None:
+    codes = message[block * BLOCK :]
+    scale = scales[block]
+    for i in range(len(out)):
+        out[i] = scale * np.float32(codes[i])
 
 
 @compiled
@@ -137,16 +162,19 @@ _HUGE = np.uint32(0x7A800000)  # 3e35 in float32: the sum of a group of smaller 
 
 
 @compiled
-def to_few_bits(x: Array, bits: int, scales: Array, codes: Array) -> None:
-    """Quantize the flat array `x` to 1 or 4 `bits` per value, and overwrite `x` with the quantization error.
+def to_few_bits(x: Array, error: Array, bits: int, scales: Array, codes: Array) -> None:
+    """Quantize x + error to 1 or 4 `bits` per value, and store the rounding error in `error`.
 
     Each group of values has one scale. The results go to `scales` and to the bit-packed `codes`.
     """
     unpacked = np.empty(GROUP, np.uint8)  # Packing in a separate loop lets both loops be vectorized.
+    words, pairs = unpacked.view(np.uint64), unpacked.view(np.uint16)
     for group in range(len(scales)):
-        part = x[group * GROUP : (group + 1) * GROUP]
+        window = slice(group * GROUP, (group + 1) * GROUP)
+        part, new = error[window], x[window]
         magnitude = np.uint32(0)
-        for i in range(len(part) if bits > 1 else 0):
+        for i in range(len(part)):
+            part[i] += new[i]
             magnitude = np.uint32(max(magnitude, _magnitude(part[i])))
         total, largest = np.float32(0), _bits_to_float(magnitude)
         if bits == 1 or magnitude >= _HUGE:
@@ -162,18 +190,17 @@ def to_few_bits(x: Array, bits: int, scales: Array, codes: Array) -> None:
             for i in range(len(part)):
                 code = np.uint32(part[i] < 0)
                 for level in range(7):
-                    code = np.uint32(code + 2 * (abs(part[i]) > scale * _MIDDLES[level]))
+                    code = np.uint32(code + np.uint32(2)) if abs(part[i]) > scale * _MIDDLES[level] else code
                 unpacked[i] = code
                 part[i] -= scale * _decode_level(code)
         unpacked[len(part) :] = 0
         packed = codes[group * GROUP * bits // 8 :][: (len(part) * bits + 7) // 8]
         if bits == 1:
-            words = unpacked.view(np.uint64)
             for i in range(len(packed)):  # The product gathers the lowest bit of each byte in its highest byte.
                 packed[i] = (words[i] * np.uint64(0x0102040810204080)) >> np.uint64(56)
         else:
             for i in range(len(packed)):
-                packed[i] = unpacked[2 * i] | unpacked[2 * i + 1] << 4
+                packed[i] = pairs[i] | pairs[i] >> 4
 
 
 @compiled
@@ -182,20 +209,50 @@ def from_few_bits(out: Array, bits: int, scales: Array, codes: Array) -> None:
     unpacked = np.empty(GROUP, np.uint8)
     for group in range(len(scales)):
         part, scale = out[group * GROUP : (group + 1) * GROUP], scales[group]
-        packed = codes[group * GROUP * bits // 8 :][: (len(part) * bits + 7) // 8]
-        if bits == 1:
-            for i in range(len(packed)):
-                for bit in range(8):
-                    unpacked[8 * i + bit] = packed[i] >> bit & 1 | _TOP
-        else:
-            for i in range(len(packed)):
-                unpacked[2 * i], unpacked[2 * i + 1] = packed[i] & 15, packed[i] >> 4
+        _unpack_group(codes, bits, group, unpacked)
         for i in range(len(part)):
             part[i] = scale * _decode_level(np.uint32(unpacked[i]))
 
 
+@compiled
+def average_few_bits(
+    out: Array, bits: int, scales: Array, codes: Array, other_scales: Array, other_codes: Array
+) -> None:
+    """Store the mean of two messages of `to_few_bits` in the flat array `out`.
+
+    The levels are powers of two, so their products are exact, whether or not they are fused with the sum.
+    """
+    first, second = np.empty(GROUP, np.uint8), np.empty(GROUP, np.uint8)
+    precise = out.dtype.type
+    for group in range(len(scales)):
+        part, scale, other_scale = out[group * GROUP : (group + 1) * GROUP], scales[group], other_scales[group]
+        _unpack_group(codes, bits, group, first)
+        _unpack_group(other_codes, bits, group, second)
+        for i in range(len(part)):
+            value = precise(scale * _decode_level(np.uint32(first[i])))
+            part[i] = (value + precise(other_scale * _decode_level(np.uint32(second[i])))) * precise(0.5)
+
+
+@kernel_helper
+def _unpack_group(codes: Array, bits: int, group: int, out: Array) -> None:
+    """Store each code of that `group` in a byte of `out`."""
+    packed = codes[group * GROUP * bits // 8 :][: GROUP * bits // 8]
+    if bits == 1:
+        for i in range(len(packed)):
+            for bit in range(8):
+                out[8 * i + bit] = packed[i] >> bit & 1 | _TOP
+    else:
+        pairs = out.view(np.uint16)
+        for i in range(len(packed)):
+            pairs[i] = (packed[i] | packed[i] << 4) & 0x0F0F
+
+
 @kernel_helper
 def _decode_level(code: np.uint32) -> np.float32:
-    """Return the signed element of `_LEVELS` that `code` stands for. Building its bits is faster than a table."""
-    exponent = np.uint32((code >> 1) + 120 if code > 1 else 0)
-    return _bits_to_float(np.uint32(exponent << 23 | code << 31))
+    """Return the signed element of `_LEVELS` that `code` stands for. Building its bits is faster than a table.
+
+    Each cast keeps Numba from computing in 64 bits, of which half as many fit into a vector.
+    """
+    level = np.uint32(np.uint32(code << np.uint32(22)) & np.uint32(7 << 23))
+    exponent = np.uint32(level + np.uint32(120 << 23)) if level else np.uint32(0)
+    return _bits_to_float(np.uint32(exponent | np.uint32(code << np.uint32(31))))

@@ -31,6 +31,9 @@ from anabranch.kernels.compression import (
     BLOCK,
     GROUP,
     REGION,
+    average_bfloat16,
+    average_few_bits,
+    average_int8,
     from_few_bits,
     from_int8,
     from_top_k,
@@ -111,15 +114,13 @@ class Int8:
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
         if uses_numba(x):
-            scales, levels = _split_int8_message(message, len(x))
-            to_int8(x.numpy(), error.numpy(), scales.numpy(), levels.numpy())
+            to_int8(x.numpy(), error.numpy(), *_split_int8_message(message, len(x)))
         elif _has_values(x):
             _store(torch_codecs.to_int8(error.add_(x)), message)
 
     def decode(self, message: Tensor, out: Tensor) -> None:
         if uses_numba(out):
-            scales, levels = _split_int8_message(message, len(out))
-            from_int8(scales.numpy(), levels.numpy(), out.numpy())
+            from_int8(*_split_int8_message(message, len(out)), out.numpy())
         elif _has_values(out):
             torch_codecs.from_int8(message.to(out.device), out)
 
@@ -136,19 +137,21 @@ class FewBits:
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
         if uses_numba(x):
-            to_few_bits(error.add_(x).numpy(), self.bits, *self._split_message(message.zero_(), len(x)))
+            to_few_bits(x.numpy(), error.numpy(), self.bits, *self.split_message(message.zero_(), len(x)))
         elif _has_values(x):
             _store(torch_codecs.to_few_bits(error.add_(x), self.bits), message)
 
     def decode(self, message: Tensor, out: Tensor) -> None:
         if uses_numba(out):
-            from_few_bits(out.numpy(), self.bits, *self._split_message(message, len(out)))
+            from_few_bits(out.numpy(), self.bits, *self.split_message(message, len(out)))
         elif _has_values(out):
             torch_codecs.from_few_bits(message.to(out.device), self.bits, out)
 
-    def _split_message(self, message: Tensor, count: int) -> tuple[Array, Array]:
+    def split_message(self, message: Tensor, count: int) -> tuple[Array, Array]:
+        """Return views of the scales and of the codes in a `message` of `count` values."""
         scales = 4 * -(-count // GROUP)
-        return message[:scales].view(torch.float32).numpy(), message[scales:].numpy()
+        content = message.numpy()
+        return content[:scales].view("float32"), content[scales:]
 
 
 @dataclass(frozen=True)
@@ -201,6 +204,23 @@ class TopKCodec:
         return list(zip(regions, torch.split(error, REGION, -1), parts, strict=True))
 
 
+def decode_mean(codec: Codec, first: Tensor, second: Tensor, out: Tensor) -> None:
+    """Store the mean of the messages `first` and `second` in the 1-D tensor `out`. Their order does not matter."""
+    count = len(out)
+    match codec if uses_numba(out) else None:
+        case BFloat16():
+            average_bfloat16(*(Memory(_view_bfloat16(each, count)).array for each in (first, second)), out.numpy())
+        case Int8():
+            average_int8(*_split_int8_message(first, count), *_split_int8_message(second, count), out.numpy())
+        case FewBits(bits) as few:
+            average_few_bits(out.numpy(), bits, *few.split_message(first, count), *few.split_message(second, count))
+        case _:
+            other = torch.empty_like(out)
+            codec.decode(first, out)
+            codec.decode(second, other)
+            out.add_(other).div_(2)
+
+
 def uses_numba(x: Tensor) -> bool:
     """Return whether the kernels can run on `x`."""
     return x.is_cpu and x.dim() == 1 and _has_numba()
@@ -227,6 +247,7 @@ def prepare_codec(codec: Codec, like: Tensor) -> Codec:
     message = allocate_message(codec, sample)
     codec.encode(sample, sample.clone(), message)
     codec.decode(message, sample)
+    decode_mean(codec, message, message, sample)
     return codec
 
 
@@ -248,10 +269,11 @@ def _view_bfloat16(message: Tensor, count: int) -> Tensor:
     return message[..., : 2 * count].view(torch.bfloat16)
 
 
-def _split_int8_message(message: Tensor, count: int) -> tuple[Tensor, Tensor]:
+def _split_int8_message(message: Tensor, count: int) -> tuple[Array, Array]:
     """Split an int8 `message` into two views: the per-block scales and the `count` quantized values."""
     scales = 4 * -(-count // BLOCK)
-    return message[:scales].view(torch.float32), message[scales : scales + count].view(torch.int8)
+    content = message.numpy()
+    return content[:scales].view("float32"), content[scales : scales + count].view("int8")
 
 
 def make_codec(name: str) -> Codec | None:

@@ -17,7 +17,7 @@ from anabranch.comm.base import (
     start_allreduce,
     sums_in_background,
 )
-from anabranch.comm.compression.codec import Codec, allocate_message
+from anabranch.comm.compression.codec import Codec, allocate_message, decode_mean
 from anabranch.comm.compression.mean import BUCKET, BucketedMean
 from anabranch.comm.reduce import divide
 
@@ -139,8 +139,6 @@ class _CompressedPairBucket(_PairBucket):
 
     def wait_for_means(self) -> None:
         values, sent, received = self._rows
-        self._codec.decode(sent, values)  # Both ranks must add the same numbers.
         RequestGroup(self._requests).wait()
-        self._codec.decode(received, other := torch.empty_like(values))
-        divide(values.add_(other), 2)
+        decode_mean(self._codec, sent, received, values)  # Both ranks must add the same numbers.
         self._rows, self._requests = [], []

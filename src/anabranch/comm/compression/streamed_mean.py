@@ -13,7 +13,7 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator, RequestGroup, SizedTag
 from anabranch.comm.compression.chunks import BLOCK
-from anabranch.comm.compression.codec import Codec, allocate_message
+from anabranch.comm.compression.codec import Codec, allocate_message, decode_mean
 from anabranch.comm.compression.mean import ChunkedBucket, choose_bucket_length
 from anabranch.comm.long_link import LongLink
 from anabranch.comm.reduce import divide
@@ -67,8 +67,7 @@ class StreamedMean:
         self._can_poll = link.can_poll
         self._transfers: list[_PairBucket | _LastingBucket]
         if is_pair:
-            scratch = values.new_empty(max(each.stop - each.start for each in self.buckets) if codec else 0)
-            self._transfers = [_PairBucket(link, values, each, codec, scratch) for each in self.buckets]
+            self._transfers = [_PairBucket(link, values, each, codec) for each in self.buckets]
         else:
             self._transfers = [_LastingBucket(link, each, codec, self.messages) for each in self.buckets]
 
@@ -135,16 +134,15 @@ class _LastingBucket(ChunkedBucket):
 
 
 class _PairBucket:
-    """The `span` of `values` that two ranks send each other whole. All buckets decode into one `scratch`."""
+    """The `span` of `values` that two ranks send each other whole."""
 
-    def __init__(self, link: LongLink, values: Tensor, span: slice, codec: Codec | None, scratch: Tensor) -> None:
+    def __init__(self, link: LongLink, values: Tensor, span: slice, codec: Codec | None) -> None:
         self._link = link
         self._span = span
         self._codec = codec
         self._values = values[span]
         self._sent = allocate_message(codec, self._values) if codec else self._values
         self._received = torch.empty_like(self._sent)
-        self._other = scratch[: len(self._values)] if codec else self._received
         self._requests = RequestGroup([])
 
     def expect(self, _: Tensor) -> None:
@@ -170,6 +168,6 @@ class _PairBucket:
     def wait_for_means(self) -> None:
         self._requests.wait()
         if self._codec:
-            self._codec.decode(self._sent, self._values)  # Both ranks must add the same numbers.
-            self._codec.decode(self._received, self._other)
-        divide(self._values.add_(self._other), 2)
+            decode_mean(self._codec, self._sent, self._received, self._values)  # Both ranks must add the same numbers.
+        else:
+            divide(self._values.add_(self._received), 2)
