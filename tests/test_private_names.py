@@ -150,6 +150,9 @@ def test_tensors():
     assert torch_compat.list_aliased_results(torch.ops.aten.t.default) == [True]
     assert torch_compat.list_aliased_results(torch.ops.aten.sort.default) == [False, False]
     assert Path(torch_compat.get_extension_path()).is_file()
+    with torch.profiler.profile() as profile, torch_compat.profiled("stage"):
+        x.neg()
+    assert "stage" in {event.name for event in profile.events()}
     if torch.backends.mkldnn.is_available():
         assert torch_compat.find_onednn_linear()(x[None], x[None], None, "none", [], "").item() == 25
 

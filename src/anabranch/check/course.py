@@ -98,6 +98,8 @@ class Timer:
             outcomes = self._outcomes[counts]
             seconds = summarize_share([each.seconds for each in outcomes], whole_seconds, counts[0] / sum(counts))
             overlap = statistics.median(each.overlap_seconds for each in outcomes)
+            if machines == 1:
+                seconds = statistics.median(each.seconds - each.own_seconds for each in outcomes)
             shares.append(TimedShare(machines, len(counts), seconds, overlap))
         return tuple(shares)
 

@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from itertools import islice
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -44,6 +44,7 @@ from anabranch.objectives.comparison import Comparison
 from anabranch.optim.scaling import describe_scalings
 from anabranch.sites import NO_ITEMS, SiteProcesses
 from anabranch.utils.memory import is_out_of_memory
+from anabranch.utils.own_time import read_script_time
 from anabranch.utils.shares import Parts
 from anabranch.utils.torch_compat import to_local
 
@@ -57,6 +58,13 @@ _REACHED_BATCHES = 20_000
 _REACHED_STREAM_BATCHES = 64
 _COLLATING = 0
 _TRAINING = 1
+
+
+class _Moment(NamedTuple):
+    """The `seconds` on a clock, and on one that runs only in our own code."""
+
+    seconds: float
+    own_seconds: float
 
 
 class CheckedFeed(SplitFeed):
@@ -117,8 +125,8 @@ class CheckedFeed(SplitFeed):
         self._steps = 0  # of the present request
         self._count = (0.0, 0.0)
         self._overlap_seconds = 0.0
-        self._began = time.perf_counter()
-        self._ended = 0.0  # the time at which a pass has ended after the present request's step
+        self._began: _Moment | None = self._read_clock()
+        self._ended: _Moment | None = None  # the time at which a pass has ended after the present request's step
         self._steps_left = job.steps
         self._clips_last: bool | None = None  # until the loop has clipped
         for optimizer in optimizers if len(optimizers) > 1 else ():  # The next gradient must not see this update.
@@ -185,7 +193,7 @@ class CheckedFeed(SplitFeed):
             self._is_at_edge |= number == 0
             yield batch
         self._is_at_edge = True
-        self._ended = self._read_clock() if self._steps else 0.0
+        self._ended = self._read_clock() if self._steps else None
         self._stop_altering()  # The loop may now evaluate its model.
         self.course.note_pause("between two epochs")
 
@@ -207,7 +215,7 @@ class CheckedFeed(SplitFeed):
         if self._drawn[loader] > _MAX_BATCHES_PER_STEP and any(p.grad is not None for p in self._trained):
             self.course.give_up("The loop computes gradients, but takes no step.", TOO_FEW_STEPS.remedy)
         if loader.order.source.options["num_workers"]:  # In training, they load while the loop computes.
-            self._began = 0.0 if self._drawn.total() == 1 else self._began
+            self._began = None if self._drawn.total() == 1 else self._began
         offset = self._drawn[loader] - 1
         if self._is_at_edge and self._usual_batches:  # A loop that reads ahead keeps the surplus for its next step.
             offset %= self._usual_batches
@@ -217,7 +225,9 @@ class CheckedFeed(SplitFeed):
     def _follow_course(self) -> None:
         """End the present request, and begin the next."""
         assert self._requests is not None
-        seconds = (self._ended or self._read_clock()) - self._began
+        ended = self._ended or self._read_clock()
+        began = self._began or ended
+        seconds = ended.seconds - began.seconds
         batches = max([1, *self._drawn.values()])
         self._stop_altering()
         self._sample_state()
@@ -232,6 +242,7 @@ class CheckedFeed(SplitFeed):
             outcome = Outcome(
                 self._gradients, seconds, batches, self._overlap_seconds, draws, self.has_scaler, self._loss
             )
+            outcome = outcome._replace(own_seconds=ended.own_seconds - began.own_seconds)
             self._advance(outcome._replace(state=self._state, has_batch_statistics=self._uses_batch_statistics))
         self._sums.discard_step()
         self._state = []
@@ -245,7 +256,7 @@ class CheckedFeed(SplitFeed):
         self._restore_weights()
         self._alter()
         self._began = self._read_clock()
-        self._ended = 0.0
+        self._ended = None
 
     def _sample_state(self) -> None:
         if self._request.samples_state:
@@ -357,10 +368,12 @@ class CheckedFeed(SplitFeed):
 
         return super().run_within_memory(loader, compile_if_needed, begin_again)
 
-    def _read_clock(self) -> float:
-        if self.course.sampler.device.type != "cpu":
-            torch.accelerator.synchronize(self.course.sampler.device)
-        return time.perf_counter()
+    def _read_clock(self) -> _Moment:
+        if self.course.sampler.device.type == "cpu":
+            now = time.perf_counter()
+            return _Moment(now, now - read_script_time())
+        torch.accelerator.synchronize(self.course.sampler.device)
+        return _Moment(time.perf_counter(), 0.0)  # Our code also waits for the program's kernels.
 
     # The steps.
 

@@ -77,6 +77,7 @@ class Outcome(NamedTuple):
         loss: The weighted sum of the losses of its backward passes, if it is compared and those were seen.
         state: The samples of the module's buffers and frozen parameters at some moments, if it has asked for those.
         has_batch_statistics: Whether a batch norm has then used the statistics of its batch.
+        own_seconds: The part of its time that the program would not need without Anabranch.
     """
 
     gradients: Sequence[Gradient]
@@ -88,6 +89,7 @@ class Outcome(NamedTuple):
     loss: float | None = None
     state: Sequence[Mapping[str, Tensor]] = ()
     has_batch_statistics: bool = False
+    own_seconds: float = 0.0
 
     @property
     def sample(self) -> Tensor:

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from anabranch.utils.own_time import own_work, script_work
 from anabranch.utils.torch_compat import to_local
 
 HOOK_TOLERANCE = 0.02
@@ -60,10 +61,11 @@ def _wrap(backward: Callable[..., None]) -> Callable[..., None]:
         loss = tensors[0] if isinstance(tensors, list | tuple) and len(tensors) == 1 else tensors
         running.add(thread)
         try:
-            with ExitStack() as stack:
+            with own_work, ExitStack() as stack:
                 for watcher in reversed(_watchers[thread]):
                     stack.enter_context(watcher(loss if grad_tensors is None else None))
-                backward(tensors, grad_tensors, *args, **kwargs)
+                with script_work:
+                    backward(tensors, grad_tensors, *args, **kwargs)
         finally:
             running.discard(thread)
 

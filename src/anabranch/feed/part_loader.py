@@ -19,6 +19,7 @@ from anabranch.feed.source import ExampleSource
 from anabranch.seeding import derive_seed, generator, have_generators_advanced, private_generators
 from anabranch.sites import SiteProcesses
 from anabranch.strategies.runtime.batch_share import BatchShare
+from anabranch.utils.own_time import own_work, script_work
 
 _HASHED_EXAMPLES = 16
 _KEPT_BATCHES = 64  # A step with more begins its pass again if it is repeated.
@@ -100,7 +101,7 @@ class JobOrder:
         """Return the present or a later batch of this pass, or None if the pass has ended before that `index`."""
         while self._drawn <= index and self._drawn != (self.length or None):
             seed = derive_seed(self.recipe.seed, self.turn, self._drawn)
-            with self._loading(seed):
+            with self._loading(seed), script_work:
                 batch = next(self._rest, None)
                 if batch is None and self.length:  # Some samplers only estimate their length.
                     self._rest = self._iter_pass(self.turn)
@@ -262,12 +263,16 @@ class PartLoader:
         part = replace(self._cut(order.seek(turn, index), share), ends_pass=order.ends_pass)
         self.on_batch(order)
         if order.source.is_stream:
-            return part.with_inputs([order.source.collate(each.inputs) for each in part.microbatches])
+            with script_work:
+                inputs = [order.source.collate(each.inputs) for each in part.microbatches]
+            return part.with_inputs(inputs)
         cut = (share.positions, share.place, share.is_whole, share.parts.add_up, self.capacity)
         if self._prefetched != (order.turn, order.index, cut):
             self._restart()
         self._prefetched = (order.turn, order.index + 1, cut)
-        return part.with_inputs([next(self._loaded) for _ in part.microbatches])
+        with script_work:
+            inputs = [next(self._loaded) for _ in part.microbatches]
+        return part.with_inputs(inputs)
 
     @property
     def can_shrink(self) -> bool:
@@ -317,8 +322,12 @@ class PartLoader:
         self._loaded = iter(self._loader)
 
     def _iter_indices(self, index: int, share: BatchShare) -> Iterator[Any]:
-        while batch := self.order.peek(index):
-            for each in self._cut(batch, share).microbatches:
+        while True:
+            with own_work:
+                if not (batch := self.order.peek(index)):
+                    return
+                part = self._cut(batch, share)
+            for each in part.microbatches:
                 yield each.inputs[0] if self.order.source.is_collated else each.inputs
             index += 1
 

@@ -1,14 +1,17 @@
 """The few numbers by which sites compare their updates and their common weights, without sending them."""
 
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from anabranch.comm.compression.codec import uses_numba
+from anabranch.kernels import Array
 from anabranch.kernels.checksums import summarize_values
 from anabranch.sites import Layout, Membership, Position, hash_text
 from anabranch.strategies.runtime.roles import TensorRoles
@@ -23,11 +26,20 @@ _LEAST_FOR_KERNEL = 1 << 20  # elements. Fewer would take long to make up for lo
 
 
 class CommonWeights:
-    """The global weights among the live `tensors` of a task, which have those `roles` and that `layout`."""
+    """The global weights among the live `tensors` of a task, which have those `roles` and that `layout`.
+
+    `refresh` makes a span of the flat weights current.
+    """
 
     def __init__(
-        self, membership: Membership, tensors: Mapping[str, Tensor], roles: TensorRoles, layout: Layout | None
+        self,
+        membership: Membership,
+        tensors: Mapping[str, Tensor],
+        roles: TensorRoles,
+        layout: Layout | None,
+        refresh: Callable[[slice], None],
     ) -> None:
+        self._refresh = refresh
         self._membership = membership
         self._tensors = tensors
         self._roles = roles
@@ -47,7 +59,7 @@ class CommonWeights:
     def sample(self) -> tuple[list[float], float, bool]:
         """Return their checksums and mean square, and whether they have changed since the last sample of this round."""
         position = self._membership.position
-        sample, mean_square = sample_weights(self.fragments, position.round, self._layout)
+        sample, mean_square = sample_weights(self.fragments, position.round, self._layout, self._refresh)
         has_changed = self.is_noted and self._expected[1] != sample
         self._expected = (position, sample)
         return sample, mean_square, has_changed
@@ -80,12 +92,18 @@ def has_kernel(x: Tensor) -> bool:
     return len(x) >= _LEAST_FOR_KERNEL and x.dtype in (torch.float32, torch.float64) and uses_numba(x)
 
 
-def summarize(x: Tensor, *, by_kernel: bool) -> tuple[int, Sums]:
-    """Return a checksum of the flat host tensor `x`, and its sums. The checksum depends on `by_kernel`."""
+def summarize(x: Tensor, *, by_kernel: bool, weight: float = 1.0) -> tuple[int, Sums]:
+    """Return a checksum of the flat host tensor `x`, and its sums. The checksum depends on `by_kernel`.
+
+    Afterwards, `x` has been multiplied by `weight`.
+    """
     if not by_kernel:
-        return zlib.crc32(x.view(torch.uint8).numpy().data), compute_sums(x)
+        summary = zlib.crc32(x.view(torch.uint8).numpy().data), compute_sums(x)
+        if weight != 1:
+            x.mul_(weight)
+        return summary
     values = x.numpy()
-    checksum, square, total = summarize_values(values, values.view("uint32"))
+    checksum, square, total = summarize_values(values, values.view("uint32"), float(weight))
     return checksum, Sums(square, total)
 
 
@@ -95,35 +113,57 @@ def compute_sums(x: Tensor) -> Sums:
     return Sums(norm * norm, float(x.sum()))
 
 
-def sample_weights(fragments: Sequence[Tensor], turn: int, layout: Layout | None = None) -> tuple[list[float], float]:
+def sample_weights(
+    fragments: Sequence[Tensor],
+    turn: int,
+    layout: Layout | None = None,
+    refresh: Callable[[slice], None] = lambda _: None,
+) -> tuple[list[float], float]:
     """Return checksums of a part of the weights in the flat `fragments`, and the mean square of that part.
 
     Each `turn` selects another part, and successive turns cover all weights. One turn covers a small model. If the
     fragments are a shard with that `layout`, the sums of the results over all shards are those of the whole model.
+    `refresh` gets each span of the fragments before that is read.
     """
     layout = layout or Layout([torch.Size([sum(map(len, fragments))])])
     if not (total := len(layout.whole)):
         return [0.0] * _CHECKSUMS, 0.0
     stride = -(-total // _CHECKSUMS)
     run = min(stride, _MAX_RUN)
-    starts = [(number * stride + turn * run) % total for number in range(_CHECKSUMS)]
-    if len(fragments) == 1 and len(fragments[0]) == total:
-        values = _take_runs(fragments[0], starts, run).cpu().double()
+    starts = (np.arange(_CHECKSUMS, dtype=np.int64) * stride + turn * run % total) % total
+    is_whole = len(fragments) == 1 and len(fragments[0]) == total
+    if is_whole and run < stride:
+        values = _take_runs(fragments[0], starts, run, refresh)
     else:
-        positions = torch.tensor(starts, device="cpu")[:, None] + torch.arange(run, device="cpu")
-        values = _take_elements(fragments, layout.find_indices(positions % total))
-    # Unequal factors keep changes of opposite signs from canceling out.
-    factors = torch.arange(1, run + 1, dtype=torch.float64, device="cpu").square().sin()
-    return (values @ factors).tolist(), float(values.square_().mean())
+        refresh(slice(None))
+        positions = torch.from_numpy((starts[:, None] + np.arange(run)) % total)
+        if is_whole:
+            values = fragments[0].cpu().take(positions)
+        else:
+            values = _take_elements(fragments, layout.find_indices(positions))
+    rows = values.cpu().double().numpy()
+    with np.errstate(all="ignore"):  # Weights that have diverged are reported elsewhere.
+        return np.einsum("ij,j", rows, _make_run_factors(run)).tolist(), float(
+            np.einsum("ij,ij", rows, rows)
+        ) / rows.size
 
 
-def _take_runs(x: Tensor, starts: Sequence[int], length: int) -> Tensor:
+@lru_cache(maxsize=1)
+def _make_run_factors(length: int) -> Array:
+    """Return unequal factors, which keep changes of opposite signs from canceling out."""
+    return np.sin(np.arange(1.0, length + 1) ** 2)
+
+
+def _take_runs(x: Tensor, starts: Array, length: int, refresh: Callable[[slice], None]) -> Tensor:
     """Return a row of `x` for each of the `starts`, wrapped around its end. It is far faster than an index for each."""
     last = len(x) - length
-    rows = x.unfold(0, length, 1)[[min(start, last) for start in starts]]
-    for number, start in enumerate(starts):
-        if start > last:
-            rows[number] = torch.cat([x[start:], x[: start - last]])
+    for start in starts.tolist():
+        refresh(slice(start, start + length))
+    rows = x.unfold(0, length, 1).index_select(0, torch.from_numpy(starts.clip(max=last)).to(x.device))
+    for number in np.flatnonzero(starts > last).tolist():
+        start = int(starts[number])
+        refresh(slice(start - last))
+        rows[number] = torch.cat([x[start:], x[: start - last]])
     return rows
 
 

@@ -70,10 +70,10 @@ class NotesExchange:
     """The exchange of a site's `notes` on that many `parameters`, in one round. Collective over the `processes`."""
 
     def __init__(self, notes: StepNotes, parameters: int, processes: SiteProcesses) -> None:
-        self._flags = torch.ones(parameters + 1, dtype=torch.int32, device="cpu")  # whether each is used, and overflow
+        self._flags = np.ones(parameters + 1, np.int32)  # whether each is used, and overflow
         self._flags[list(notes.unused)] = 0
         self._flags[-1] = notes.overflow
-        processes.allreduce(self._flags, "max")
+        processes.allreduce(torch.from_numpy(self._flags), "max")
         self._settings = np.array(notes.settings, dtype=np.float64).view(np.uint8)
         self._notes = notes
 
@@ -91,7 +91,7 @@ class NotesExchange:
         return StepNotes(unused, bool(overflow), settings[0].copy().view(np.float64).tolist())
 
     def _encode(self, *, is_counted: bool) -> Tensor:
-        flags = self._flags.numpy().copy()
+        flags = self._flags.copy()
         if not is_counted:
             flags[:-1] = 0
         return torch.from_numpy(np.concatenate([self._settings, np.packbits(flags)]))

@@ -16,7 +16,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from anabranch.comm.compression.streamed_mean import StreamedMean
+from anabranch.comm.compression.streamed_mean import StreamedMean, weigh
 from anabranch.job.checksums import Sums, has_kernel, summarize
 from anabranch.job.mean_parts import MeanPart
 from anabranch.sites import EarlyExchange, LinkError
@@ -157,28 +157,31 @@ class EarlyGradient:
     def _run(self) -> list[MeanPart]:
         mean = self._mean
         try:
-            mean.run(self._exchange.weight, self._read)
+            mean.run(1, self._read)
         finally:
             self._final = None
         return [MeanPart([slice(0, len(mean.values))], mean.values, mean.residual, mean.messages)]
 
     def _read(self, number: int) -> tuple[Tensor, Tensor]:
+        """Return the bucket with that `number` times the site's weight, and its residual."""
         bucket = self._mean.buckets[number]
         values = self._inputs[bucket]
         self._wait_until(lambda: number < len(self._copied) or self._is_sealed)
         if number < len(self._copied):
             self._check_in(values, self._copied[number])
+        elif self._final is None:
+            values.zero_()
         else:
-            values = values.zero_() if self._final is None else self._final[bucket]
+            weigh(self._final[bucket], self._exchange.weight, values)
         return values, self._residual[bucket]
 
     def _check_in(self, values: Tensor, event: "torch.cuda.Event | None") -> None:
-        """Take the checksum of the `values` that the backward pass has written."""
+        """Take the checksum of the `values` that the backward pass has written, and weight them in the same pass."""
         if event:
             event.synchronize()
         if self._scale is not None:
             values.mul_(self._scale)
-        self._checksums.append(summarize(values, by_kernel=self._by_kernel)[0])
+        self._checksums.append(summarize(values, by_kernel=self._by_kernel, weight=self._exchange.weight)[0])
         if self._is_sealed:
             self._notify()
 

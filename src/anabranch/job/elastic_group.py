@@ -55,6 +55,7 @@ from anabranch.strategies.runtime.monitor import TaskState
 from anabranch.strategies.runtime.roles import TensorRoles
 from anabranch.strategies.runtime.task_state import MEMBERSHIP
 from anabranch.strategies.sync.rate_factor import RateFactor, compute_norm
+from anabranch.utils.own_time import own_work
 from anabranch.utils.portable import wait_for
 
 _MAX_LEFT_OUT = 3
@@ -166,7 +167,7 @@ class ElasticGroup:
         [is_unknown] = self.membership.processes.max(layout.count(layout.whole) != len(task.objective.weights))
         self._layout = None if settings.needs_equal_sites or is_unknown else layout
         self._rows = EmbeddingRows(self.membership, layout, shapes, embeddings if share and not is_unknown else ())
-        self._common = CommonWeights(self.membership, task.registered, roles, self._layout)
+        self._common = CommonWeights(self.membership, task.registered, roles, self._layout, self.refresh_weights)
         self._handover = Handover(self.membership, task, roles, self.state, self.loop, self._layout, self._spans)
         task.keep(MEMBERSHIP, self._position, scope="replicated")
         # A compressed mean comes in whole chunks, which may be larger than a small shard.
@@ -242,7 +243,7 @@ class ElasticGroup:
     @contextmanager
     def synchronizing(self) -> Iterator[None]:
         """Wrap the call with which the strategy ends a step."""
-        with self.interruption.synchronizing(), self.work.counting():
+        with own_work, self.interruption.synchronizing(), self.work.counting():
             yield
 
     def catch_up(self) -> None:
@@ -496,9 +497,15 @@ class ElasticGroup:
         """Return a context in which that `span` of the flat weights is current, as `FlatParameters.using` describes."""
         return self.state.flat.using(span, writes=writes) if self.state.flat else nullcontext()
 
+    def refresh_weights(self, span: slice = slice(None)) -> None:
+        """Make that `span` of the flat weights current, if they are the common ones of exact steps."""
+        if self.state.flat and self.is_exact:
+            self.state.flat.refresh(span)
+
     def get_common_weights(self, _: object = None) -> Tensor:
         """Return a copy of the weights [P] that all sites have after the last round."""
         if self.is_exact:  # They include what a loop has done since, as a schedule-free optimizer's `eval` does.
+            self.refresh_weights()
             weights: Tensor = self._task.objective.weights
             return weights.clone()
         return self._roles.join_global_weights(self._task.registered).to(self._task.objective.weights.device)
@@ -563,6 +570,7 @@ class ElasticGroup:
         return "evaluates" if self._trains_in_training_mode and not self._module.training else ""
 
     def _export(self) -> State:
+        self.refresh_weights()
         return self._handover.export(self._owner.prepare_newcomer() if self._owner else {})
 
 

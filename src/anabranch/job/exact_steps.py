@@ -16,7 +16,6 @@ from enum import Enum, auto
 
 import torch
 from torch import Tensor
-from torch.autograd.profiler import record_function
 
 from anabranch.comm.compression import NONE
 from anabranch.job.contribution import Contribution, NotesExchange, StepNotes
@@ -27,8 +26,10 @@ from anabranch.job.job_steps import Work, find_ending
 from anabranch.job.last_bits import Correction, apply_corrections, exchange_corrections
 from anabranch.sites import Commit, Mesh, Proposal
 from anabranch.strategies.runtime.task import Task
+from anabranch.utils.own_time import own_work
 from anabranch.utils.shares import Ending
 from anabranch.utils.status import announce
+from anabranch.utils.torch_compat import profiled
 
 _REFRESH = "refresh"
 
@@ -80,7 +81,7 @@ class ExactSteps:
         Raises:
             Rejoined: The others have continued without this site, and have sent their state.
         """
-        with self._sites.work.counting():
+        with own_work, self._sites.work.counting():
             return self._run_round(own)
 
     def restore_mean(self) -> None:
@@ -102,7 +103,7 @@ class ExactSteps:
         taken = self._task.steps
         notes_exchange = NotesExchange(own.notes, len(sites.shapes), sites.holders_of_buffers)
         sites.finish_queued_work()
-        with record_function("anabranch::seal"):  # 1
+        with profiled("anabranch::seal"):  # 1
             sealed = self._exchange.seal(own.gradient)
             own.on_sealed()
             work = sites.steps.describe_step(taken, own.examples, is_counted=own.is_counted)
@@ -119,7 +120,7 @@ class ExactSteps:
             proposal = sites.complete_proposal(proposal, self._span, len(own.gradient), sealed.sums)
             if not proposal.arrival.weight and self._may_send_undefined(own):
                 proposal = proposal._replace(arrival=proposal.arrival._replace(weight=1, is_undefined=1))
-        with record_function("anabranch::commit"):
+        with profiled("anabranch::commit"):
             pending = sites.submit(proposal)
             parts, weight = sites.wait_for_commit(pending)
         self._apply_refresh()
@@ -133,7 +134,7 @@ class ExactSteps:
             sites.follow_commit()
         if outcome is not Outcome.MEAN:
             return None, notes._replace(is_undefined=is_undefined, is_void=outcome is Outcome.VOID)
-        with record_function("anabranch::store"):  # 2
+        with profiled("anabranch::store"):  # 2
             self._exchange.store(sealed, parts, weight)
         # A site that has left its job has no commit, and must not move away from the job's last weights.
         if membership.last is None:
@@ -148,6 +149,7 @@ class ExactSteps:
 
     def _find_refresh(self, mesh: Mesh) -> dict[str, Tensor]:
         """Return what gives this site the weights of the oldest again. It runs in the round's thread."""
+        self._sites.refresh_weights()
         weights = self._task.objective.weights
         corrections = exchange_corrections(mesh, [weights], [self._span], self._sites.membership.processes)
         flips = {f"{_REFRESH} {each.number} {each.start}": each.flips for each in corrections}

@@ -119,6 +119,7 @@ class JobSteps:
         membership = self._membership
         self.share = share
         self._offset = offset
+        self._is_queued = is_queued
         self.switch(is_exact=False)
         self._step_items: float | None = None
         self._step_terms: float | None = None
@@ -177,6 +178,8 @@ class JobSteps:
             self._clock.add_items(max(self._step_items, _LEAST_ITEMS), terms)
         seconds = self._clock.count_step(is_skipped=is_skipped, fraction=self.share.fraction if self.share else 1)
         self._membership.report_step(self.to_job_step(steps), seconds)
+        if self.share and not self._is_queued:  # Our code would also wait for the script's kernels.
+            self._membership.gain.script.count_step(0 if is_skipped else len(self.share.positions))
         self._step_items = None
         self._step_terms = None
         if self.is_exact:

@@ -140,6 +140,7 @@ class SiteSteps:
         if self.tuner.choice.is_exact:
             self._prepare_codec()
             return
+        self._sites.refresh_weights()
         self.exact.close()
         self.exact = None
         del self._residual

@@ -11,8 +11,10 @@ _EXPONENT_SHIFT = np.uint32(23)
 
 
 @compiled
-def summarize_values(x: Array, words: Array) -> tuple[int, float, float]:
+def summarize_values(x: Array, words: Array, weight: float) -> tuple[int, float, float]:
     """Return a checksum of the flat array `x`, the sum of its squares, and its sum. `words` is `x` viewed as uint32.
+
+    It then multiplies `x` by `weight`.
 
     Each word is multiplied by an odd number that depends on its position, so a change of any single one shows. Changes
     of the highest bits would easily cancel in that sum, so those have a second one.
@@ -36,4 +38,7 @@ def summarize_values(x: Array, words: Array) -> tuple[int, float, float]:
             tile_total += values[i]
         square += tile_square
         total += tile_total
+        if weight != 1:
+            for i in range(len(values)):
+                values[i] *= x.dtype.type(weight)
     return np.int64(checksum), square, total  # type: ignore[return-value]

@@ -183,7 +183,7 @@ class UserLoop(Objective):
     def set_gradients(self, gradient: Tensor) -> None:
         """Write the flat `gradient` into the `.grad` of the parameters that are `used`."""
         for index, part in enumerate(self.gradients.split(gradient)):
-            if self.used[index] and not self.overflow:
+            if self.used[index] and not self.overflow and part is not self._flat.parameters[index].grad:
                 self._set_gradient(index, part)
 
     def without_look_ahead(self) -> Tensor:

@@ -52,14 +52,13 @@ class FlatGradients:
 
     def gather(self) -> Tensor:
         """Return all gradients as one flat tensor in reused memory, with zeros for the parameters that have none."""
-        if not all(
-            slot.holds(p.grad) or slot.is_free() for p, slot in zip(self._parameters, self._slots, strict=False)
-        ):
-            self.release()
         gradient = self._allocate()
-        for parameter, slot in zip(self._parameters, self._slots, strict=True):
-            if not slot.holds(parameter.grad):
-                copy_gradient(parameter, slot.part)
+        missing = [(p, slot) for p, slot in zip(self._parameters, self._slots, strict=True) if not slot.holds(p.grad)]
+        if not all(slot.is_free() for _, slot in missing):
+            self.release()
+            return self.gather()
+        for parameter, slot in missing:
+            copy_gradient(parameter, slot.part)
         return gradient
 
     def copy(self) -> Tensor:
@@ -95,7 +94,7 @@ class FlatGradients:
             return
         self._allocate()
         slot = self._slots[index]
-        if not slot.holds(gradient) and _have_same_layout(gradient, slot.part) and slot.is_free():
+        if not slot.holds(gradient) and slot.fits(gradient) and slot.is_free():
             parameter.grad = slot.get_view().copy_(gradient)
 
 
@@ -112,6 +111,7 @@ class _Slot:
 
     def __init__(self, part: Tensor) -> None:
         self.part = part
+        self._layout = _describe_layout(part)
         self._make_view()
 
     def get_view(self) -> Tensor:
@@ -130,8 +130,12 @@ class _Slot:
             gradient is not None
             and _is_plain(gradient)
             and get_storage_id(gradient) == self._storage.cdata
-            and _have_same_layout(gradient, self.part)
+            and self.fits(gradient)
         )
+
+    def fits(self, gradient: Tensor) -> bool:
+        """Return whether the strided `gradient` has the layout of this slice."""
+        return _describe_layout(gradient) == self._layout
 
     def is_free(self) -> bool:
         """Return whether this slice of the flat gradient can be overwritten, because no other tensor refers to it."""
@@ -174,5 +178,5 @@ def _is_plain(gradient: Tensor) -> bool:
     return gradient.layout is torch.strided and not gradient.requires_grad
 
 
-def _have_same_layout(a: Tensor, b: Tensor) -> bool:
-    return (a.dtype, a.device, a.shape, a.stride()) == (b.dtype, b.device, b.shape, b.stride())
+def _describe_layout(x: Tensor) -> object:
+    return x.dtype, x.device, x.shape, x.stride()

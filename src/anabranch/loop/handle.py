@@ -44,6 +44,7 @@ from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.utils.copy_on_write import is_identical
 from anabranch.utils.launch_info import is_checked
 from anabranch.utils.notices import notice
+from anabranch.utils.own_time import own_work
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
 if TYPE_CHECKING:
@@ -654,7 +655,7 @@ class Spread:
 
     @contextmanager
     def _guard(self, *, is_whole: bool = False) -> Iterator[None]:
-        with default_modes(), torch.no_grad(), self._allow_signal(is_allowed=False):
+        with own_work, default_modes(), torch.no_grad(), self._allow_signal(is_allowed=False):
             try:
                 self._events.guarded_calls += not is_whole
                 self._reshard()

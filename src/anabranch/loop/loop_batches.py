@@ -13,6 +13,7 @@ from anabranch.feed.loaders import END_OF_DATA
 from anabranch.loop.progress import LoopProgress
 from anabranch.loop.setup import Setup
 from anabranch.utils.notices import notice
+from anabranch.utils.own_time import iter_as_own
 
 if TYPE_CHECKING:
     from anabranch.feed.split_feed import SplitFeed
@@ -45,7 +46,7 @@ class LoopBatches:
         progress.confirm_entry()
         progress.end_if_due()
         split = self._setup.split
-        yield from self._iter_split(loader, split, multiple_of) if split else self._iter_own(loader)
+        yield from iter_as_own(self._iter_split(loader, split, multiple_of)) if split else self._iter_own(loader)
 
     def _iter_own(self, loader: Iterable[Any]) -> Iterator[Any]:
         progress = self._progress
@@ -60,7 +61,7 @@ class LoopBatches:
                     progress.drawn_batches += 1
                     yield from self._yield_batch(batch, may_alternate=True)
 
-    def _iter_split(self, loader: Iterable[Any], feed: "SplitFeed", multiple_of: int) -> Iterator[Any]:
+    def _iter_split(self, loader: Iterable[Any], feed: "SplitFeed", multiple_of: int) -> Generator[Any]:
         progress = self._progress
         with self._setup.guard():
             order = feed.open_order(loader, progress.seed, OrderWishes(multiple_of=multiple_of))

@@ -1,7 +1,7 @@
 """The loader that `Spread.prepare` returns, and the epochs of a loop that uses it."""
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from itertools import chain, islice, repeat
@@ -20,6 +20,7 @@ from anabranch.models.state import ModuleState
 from anabranch.utils.copy_on_write import is_identical
 from anabranch.utils.framework_compat import allow_scheduler_step
 from anabranch.utils.notices import notice
+from anabranch.utils.own_time import iter_as_own
 from anabranch.utils.status import announce
 from anabranch.utils.torch_compat import to_local
 
@@ -187,12 +188,12 @@ class Epochs:
             yield from self._iter_side_pass(source)
         elif self._progress.feed.is_endless:
             batches = (x for x in source.order.iter_batches(0, 0) if x is not END_OF_DATA)
-            for batch in self._progress.feed.iter_checked_pass(batches, self.count_batches(source)):
-                yield from self._batches.hand_out(batch)
+            checked = self._progress.feed.iter_checked_pass(batches, self.count_batches(source))
+            yield from iter_as_own(x for batch in checked for x in self._batches.hand_out(batch))
         else:
             self._begin_pass(source)
             try:
-                yield from self._iter_training_pass(source)
+                yield from iter_as_own(self._iter_training_pass(source))
             finally:
                 self._is_in_pass = False
                 self._progress.on_pass(True)
@@ -302,7 +303,7 @@ class Epochs:
             raise UsageError(f"{text} End the loop when replica.steps reaches that number, or use replica.batches.")
         self._say_once(notice, f"{text} To train in all epochs, raise steps or remove it.")
 
-    def _iter_training_pass(self, source: _Source) -> Iterator[Any]:
+    def _iter_training_pass(self, source: _Source) -> Generator[Any]:
         progress = self._progress
         passes = self._passes
         counts_steps = bool(self._setup.steps_per_epoch)

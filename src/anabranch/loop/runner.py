@@ -110,7 +110,10 @@ class Runner:
         self._replicas = Replicas(comm, setup.shard_group)
         self._known_ids = {id(p) for p in (*self.flat.parameters, *covered)}
         optimized = {id(p) for each in self._optimizers for group in each.param_groups for p in group["params"]}
-        self.edits = WeightEditDetector(self.flat, optimized)
+        # These strategies ask for the weights that they need, so the steps themselves copy none.
+        asks_for_weights = setup.elastic_group and catalogue.name_of(strategy) in (AUTO, "allreduce")
+        self._copies_on_demand = bool(asks_for_weights and self.flat.has_copies)
+        self.edits = WeightEditDetector(self.flat, optimized, may_lag=self.flat.is_separate or self._copies_on_demand)
         self.synchronized = SynchronizedWeights(self.flat, self._replicas)
 
         # FedProx asks for a gradient only to add its own term, and must not communicate for that.
@@ -129,9 +132,6 @@ class Runner:
             sites.state.flat = self.flat
             self.stepper = LoopStepper(sites, self._loop, setup.module, self.flat, self._optimizers, setup.averages)
 
-        is_on_host = self.flat.weights.device != self.flat.parameters[0].device
-        # These strategies ask for the weights that they need, so the steps themselves copy none.
-        self._copies_on_demand = bool(sites and is_on_host and catalogue.name_of(strategy) in (AUTO, "allreduce"))
         self.idle_steps = 0
         self.has_ended = False
         self._is_waiting = False  # whether a hook runs within a wait for the other sites
@@ -337,7 +337,7 @@ class Runner:
             edits = self.edits
             replaced = dict[str, Tensor]()
             if self._setup.elastic_group and (self._is_waiting or (self.is_exact and self._loop.updating)):
-                stack.enter_context(self.flat.using(slice(None)))
+                self.flat.refresh()
                 replaced = stack.enter_context(self._setup.elastic_group.pausing())
             else:
                 self.flat.pull(freeze=False)
@@ -604,7 +604,8 @@ class Runner:
             self.stepper.end_exact_steps()
         self._step_kind = self._plan_step()
         self._pull_for_step()
-        self._inspect(self.edits)
+        if self.edits.announced or not (self.is_exact and self.task.steps):  # Only a load matters to exact steps.
+            self._inspect(self.edits)
         if not self.task.steps:
             self._begin_first_step()
         self._note_gradients(overflow=overflow)
@@ -656,10 +657,10 @@ class Runner:
         return not (self._step_kind is StepKind.LOCAL and self.flat.is_separate)
 
     def _pull_for_step(self) -> None:
-        is_lazy = self._copies_on_demand and self.task.steps > 0
-        ends_exact_step = self.is_exact and self._loop.updating  # Its result is the common weights.
+        is_on_host = self.flat.weights.device != self.flat.parameters[0].device
+        is_lazy = self._copies_on_demand and self.task.steps > 0 and (self.is_exact or is_on_host)
         # A GAN freezes each network during the other's step. With both in this runner, `_count_step` looks instead.
-        self.flat.pull(freeze=len(self._optimizers) == 1, values=ends_exact_step if is_lazy else self._needs_weights)
+        self.flat.pull(freeze=len(self._optimizers) == 1, values=self._needs_weights and not is_lazy)
         self.flat.is_outdated = is_lazy
 
     def _begin_first_step(self) -> None:
@@ -696,8 +697,10 @@ class Runner:
             if sites.steps.is_skipped(following):  # The skipped steps may end a round, which needs the weights.
                 self._step_kind = StepKind.EXCHANGE
         is_exchange = self._step_kind is StepKind.EXCHANGE
+        was_exact = self.is_exact
         self._pull_for_step()
-        self.edits.record_step()
+        if not was_exact:
+            self.edits.record_step()
         self._reject_loaded_weights()
         if shard_group and is_exchange:  # All shards must keep loaded weights, even if only some have noticed them.
             self.edits.loaded = shard_group.any(self.edits.loaded)
@@ -714,7 +717,10 @@ class Runner:
             if shard_group:
                 shard_group.barrier()  # receives the error of another shard
             self.flat.pull(values=self._needs_weights)
-        self.edits.record_exchange()
+        if was_exact:
+            self.edits.restore(None)
+        else:
+            self.edits.record_exchange()
         self._is_running = False
 
     def _reject_loaded_weights(self) -> None:

@@ -24,13 +24,15 @@ class WeightEditDetector:
     Args:
         flat: Flattened parameters to watch.
         optimized: The `id` of each parameter that the optimizer updates.
+        may_lag: Whether the flat weights can be older than the parameters.
 
     Attributes:
         announced: Whether `load_state_dict` has been called since the last `clear`.
     """
 
-    def __init__(self, flat: FlatParameters, optimized: Container[int]) -> None:
+    def __init__(self, flat: FlatParameters, optimized: Container[int], *, may_lag: bool) -> None:
         self._flat = flat
+        self._may_lag = may_lag
         device = flat.parameters[0].device
         starts = accumulate((part.numel() for part in flat.parts), initial=0)
         samples = [
@@ -118,9 +120,9 @@ class WeightEditDetector:
         return change.max() if len(change) else change.new_zeros(())
 
     def _read_sample(self) -> Tensor:
-        if not self._flat.is_separate:
+        if not self._may_lag:
             return self._flat.weights[self._indices]
-        shards = [to_local(p) for p in self._flat.parameters]  # between exchanges, the flat weights are out of date
+        shards = [to_local(p) for p in self._flat.parameters]
         if (addresses := [get_writable_address(x) for x in shards]) != self._addresses:
             pairs = [(x.detach(), _select_samples(x)) for x in shards]
             self._addresses = addresses

@@ -1,10 +1,11 @@
 """Storage of a module's parameters in one contiguous tensor, on which optimizers and communicators operate."""
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import reduce
-from itertools import accumulate, pairwise
+from itertools import accumulate
 
 import torch
 from torch import Tensor, nn
@@ -119,8 +120,8 @@ class FlatParameters:
         is_sharded: Whether any parameter is a DTensor.
         is_separate: Whether no parameter is a view of `weights`, because they are sharded or on another device.
         frozen: Indices of the parameters that were frozen after construction, as detected by `pull`.
-        is_outdated: Whether separate parameters may be newer than `weights`. Until the next `pull` of the values,
-            `push` then does nothing, and only `using` copies.
+        is_outdated: Whether the parameters that are no views may be newer than `weights`. Until the next `pull` of
+            the values, `push` then does nothing, and only `using` copies.
     """
 
     def __init__(
@@ -144,6 +145,7 @@ class FlatParameters:
         self._dtypes = [p.dtype for p in parameters]
         self._aliased = {alias.index for alias in aliases}
         sizes = [to_local(p).numel() for p in parameters]
+        self._ends = list(accumulate(sizes, initial=0))
         shift, misaligned = _plan_alignment(sizes, dtype) if master and not self.is_separate else (0, set[int]())
         self._copied = self._aliased | misaligned
         self._copied |= {
@@ -173,8 +175,8 @@ class FlatParameters:
 
         This covers changed values and a replaced `.data`.
 
-        With `freeze`, also detach newly frozen parameters from the flat tensor. Without `values`, look only for
-        parameters that were frozen or unfrozen.
+        With `freeze`, also detach newly frozen parameters from the flat tensor. Without `values`, leave out the
+        parameters that are no views, unless they were frozen or unfrozen.
         """
         self.is_outdated &= not values
         for index, parameter in enumerate(self.parameters):
@@ -182,10 +184,16 @@ class FlatParameters:
                 continue
             if self._trainable[index] and not parameter.requires_grad and (freeze or index in self.frozen):
                 self._freeze(index)
-            elif not (values or index in self.frozen):
-                continue
-            elif index in self._copied or get_writable_address(parameter) != self._addresses[index]:
+            elif index in self._copied:
+                if values or index in self.frozen:
+                    self._take_values(index)
+            elif get_writable_address(parameter) != self._addresses[index]:
                 self._take_values(index)
+
+    @property
+    def has_copies(self) -> bool:
+        """Whether `weights` has only a copy of any parameter."""
+        return not self._copied <= self._aliased
 
     def freeze_among(self, parameters: Collection[Tensor]) -> None:
         """Detach those of `parameters` that are newly frozen from the flat tensor."""
@@ -202,22 +210,29 @@ class FlatParameters:
     @contextmanager
     def using(self, span: slice, *, writes: bool = False) -> Iterator[None]:
         """Make that `span` of `weights` current. If the context `writes` to it, pass it on to the parameters."""
-        pairs = list(self._iter_overlaps(span)) if self.is_outdated else []
-        for values, part in pairs:
-            _update_copy(part, values)
+        self.refresh(span)
         yield
-        for values, part in pairs if writes else ():
+        for values, part in self._iter_overlaps(span) if writes and self.is_outdated else ():
             _copy_rounded(values, part)
 
+    def refresh(self, span: slice = slice(None)) -> None:
+        """Make that `span` of `weights` current."""
+        for values, part in self._iter_overlaps(span) if self.is_outdated else ():
+            _update_copy(part, values)
+
     def _iter_overlaps(self, span: slice) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield the values of each trained parameter within `span`, with their copy in `weights`."""
-        start, stop, _ = span.indices(len(self.weights))
-        ends = pairwise(accumulate((part.numel() for part in self.parts), initial=0))
-        for index, (first, last) in enumerate(ends):
-            if first < stop and last > start and index not in self.frozen and index not in self._aliased:
-                values, part = to_local(self.parameters[index]).data, self.parts[index]
-                inside = slice(max(0, start - first), stop - first)
-                yield (values.view(-1)[inside], part.view(-1)[inside]) if values.is_contiguous() else (values, part)
+        """Yield the values of each trained parameter within `span` that is no view, with their copy in `weights`."""
+        ends = self._ends
+        start, stop, _ = span.indices(ends[-1])
+        for index in range(bisect_right(ends, start) - 1, bisect_left(ends, stop)):
+            if index not in self._copied or index in self.frozen or index in self._aliased:
+                continue
+            values = self._read_values(index)
+            first, last = max(start, ends[index]), min(stop, ends[index + 1])
+            if values.is_contiguous():
+                yield values.view(-1)[first - ends[index] : last - ends[index]], self.weights[first:last]
+            else:
+                yield values, self.parts[index]
 
     def move_to(self, weights: Tensor) -> None:
         """Make `weights`, which must hold the same values, the flat tensor. This does not support `master`."""
@@ -247,21 +262,26 @@ class FlatParameters:
 
     def _freeze(self, index: int) -> None:
         if index not in self.frozen:
-            if self.is_separate:  # the last updates may not have been pulled
+            if index in self._copied:  # the last updates may not have been pulled
                 self._take_values(index)
             self.frozen.add(index)
             if index not in self._copied:
                 self.parameters[index].data = self.parameters[index].data.clone()
                 restore_aliases(self.parameters, self.aliases)
 
-    def _take_values(self, index: int) -> None:
-        parameter, part = self.parameters[index], self.parts[index]
-        values = to_local(parameter).detach()
+    def _read_values(self, index: int) -> Tensor:
+        part = self.parts[index]
+        values = to_local(self.parameters[index]).data
         if (values.shape, values.dtype, values.device) != (part.shape, self._dtypes[index], self._device):
             raise UsageError(
                 f"A parameter of shape {list(part.shape)} was resized, moved or converted during training: it is now "
                 f"{list(values.shape)}, {values.dtype}, on {values.device}. Make this change before or after training."
             )
+        return values
+
+    def _take_values(self, index: int) -> None:
+        parameter, part = self.parameters[index], self.parts[index]
+        values = self._read_values(index)
         if index in self.frozen:
             part.copy_(values)
         else:

@@ -12,7 +12,7 @@ import re
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -78,6 +78,11 @@ def count_storage_references(storage_id: int) -> int:
 def count_tensor_references(tensor: Tensor) -> int:
     """Return how many references in C++ keep `tensor` alive, such as a `.grad`. Python's counts miss them."""
     return int(cast(Any, tensor)._use_count())
+
+
+def profiled(name: str) -> AbstractContextManager[object]:
+    """Return a context that torch's profiler shows with that `name`. Unlike `record_function`, it is otherwise free."""
+    return torch._C._profiler._RecordFunctionFast(name)
 
 
 def get_version(tensor: Tensor) -> int:

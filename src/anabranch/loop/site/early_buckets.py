@@ -4,12 +4,14 @@ A trainer's feed names its last microbatch, and in other loops the last pass is 
 by then too. So nothing leaves until a step has shown that the weight at that moment was the final one.
 """
 
+import statistics
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
 from torch import Tensor
 
+from anabranch.feed.backward import watching_backward
 from anabranch.feed.base import Feed
 from anabranch.job.early_gradient import EarlyGradient
 from anabranch.job.elastic_group import ElasticGroup
@@ -18,6 +20,7 @@ from anabranch.loop.site.backward_clock import BackwardClock
 from anabranch.loop.site.pass_guess import PassGuess
 from anabranch.models.flat import FlatParameters
 from anabranch.sites import Relay
+from anabranch.utils.own_time import add_own_time, own_work, read_script_time
 
 _PAUSE = 2  # steps without a guess after a wrong one
 
@@ -69,6 +72,7 @@ class EarlyBuckets:
 
     def _begin_passes(self) -> None:
         self._clock.reset()
+        self._pass_seconds = list[float]()
         self._work: Work | None = None  # as of the last pass, once that has begun
         self._gradient: EarlyGradient | None = None
 
@@ -77,11 +81,22 @@ class EarlyBuckets:
         """Install the hooks for the duration of the context."""
         with ExitStack() as stack:
             stack.callback(self._begin_passes)
+            stack.enter_context(watching_backward(self._timing_pass))
             for index, parameter in enumerate(self._flat.parameters):
                 if parameter.requires_grad:
                     hook = partial(self._on_gradient, index)
                     stack.enter_context(parameter.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
             yield
+
+    @contextmanager
+    def _timing_pass(self, _loss: object) -> Iterator[None]:
+        began = read_script_time()
+        yield
+        seconds = read_script_time() - began
+        if self._gradient and self._pass_seconds:  # The exchange may have taken the cores that this pass needed.
+            add_own_time(max(0.0, seconds - statistics.fmean(self._pass_seconds)))
+        elif self._is_collecting():
+            self._pass_seconds.append(seconds)
 
     def _on_gradient(self, index: int, parameter: Tensor) -> None:
         if not (self.feed and self.feed.may_complete_gradient and self._is_collecting()):
@@ -89,10 +104,11 @@ class EarlyBuckets:
         self._clock.note_gradient(index)
         if not self._guess.count(index):
             return
-        if self._work is None:
-            self._begin_last_pass(self.feed)
-        if self._gradient:
-            self._gradient.add(self._spans[index], parameter.grad)
+        with own_work:
+            if self._work is None:
+                self._begin_last_pass(self.feed)
+            if self._gradient:
+                self._gradient.add(self._spans[index], parameter.grad)
 
     def _begin_last_pass(self, feed: Feed) -> None:
         sites = self._sites

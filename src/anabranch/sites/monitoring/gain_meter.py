@@ -1,21 +1,51 @@
 """The meter of the time that a job with split batches gains over its fastest site alone.
 
-That site's step on the whole batch follows from `log/shares.py`. It is compared with what a step really costs here,
-which includes the waits and the rounds. Evaluations and checkpoints would take as long at one site, so they count on
-both sides.
+That site's step on the whole batch follows from `log/shares.py`, less the share of a step that our own code takes.
+It is compared with what a step really costs here, which includes the waits and the rounds. Evaluations and checkpoints
+would take as long at one site, so they count on both sides.
 """
 
+import statistics
 from collections import deque
 from collections.abc import Mapping
 
 from anabranch.sites.log.gain import Gain, add_gains
 from anabranch.sites.log.job import REGULAR, Commit, get_name
 from anabranch.sites.log.shares import StepCost, fit_costs, predict_balanced_step
+from anabranch.sites.log.verdicts import Arrival
+from anabranch.utils.own_time import read_script_time
 
 _RECENT_SECONDS = 30.0
 _LEAST_ROUNDS = 2
 _CLEAR_LOSS = 0.95  # The estimate is no better than this.
 _ROUNDS_IN_STEPS = 2  # Up to this many steps for each round, the median step includes a round's work.
+_TIMED_STEPS = 31
+_SHORT_SECONDS = 0.02
+
+
+class ScriptTimer:
+    """The time of a site's steps without our own code, as the script would take them alone."""
+
+    def __init__(self) -> None:
+        self._durations = deque[float](maxlen=_TIMED_STEPS)
+        self._examples = 0
+        self._since = 0.0
+
+    def count_step(self, examples: int) -> None:
+        """Count the step on that many `examples` that the training thread has just taken."""
+        began = self._since
+        self._since = read_script_time()
+        if examples == self._examples:
+            self._durations.append(self._since - began)
+        else:
+            self._durations.clear()
+        self._examples = examples
+
+    def estimate(self) -> float:
+        """Return the seconds of a step on the present number of examples, or 0 if they are not known."""
+        typical = statistics.median_low(self._durations or [0.0])
+        # Each round leaves the caches cold, which makes a short step several times as long as it is in a tight loop.
+        return min(self._durations, default=0.0) if typical < _SHORT_SECONDS else typical
 
 
 class GainMeter:
@@ -23,11 +53,13 @@ class GainMeter:
 
     Attributes:
         total: The gain in all of its rounds.
+        script: The timer of its steps, if they run on the processor.
     """
 
     def __init__(self, site: str) -> None:
         self._site = site
         self.total = Gain()
+        self.script = ScriptTimer()
         self._previous: tuple[int, float, float] | None = None  # the step, the time and the waits at the last round
         self._members = list[str]()
         self._recent = deque[Gain]()
@@ -62,14 +94,21 @@ class GainMeter:
         seconds = now - previous[1]
         work = own.work_seconds if steps > _ROUNDS_IN_STEPS else 0.0
         cost = min(seconds, steps * own.step_seconds + waited - previous[2] + work)
-        alone = costs[fastest].predict(batch)
+        alone = costs[fastest].predict(batch) * self._find_script_share(own)
         # The medians of the steps lag behind a machine that becomes faster.
-        best_speed_up = alone / predict_balanced_step(batch, list(costs.values()))
+        best_speed_up = costs[fastest].predict(batch) / predict_balanced_step(batch, list(costs.values()))
         saved = min(steps * alone - cost, (best_speed_up - 1) * seconds)
         gain = Gain(round(seconds, 4), round(saved, 4), get_name(fastest), not costs[fastest].fixed)
         self._remember(gain)
         self._hindering_seconds = self._hindering_seconds + seconds if self._hinders(commit, costs, batch) else 0.0
         return gain
+
+    def _find_script_share(self, own: Arrival) -> float:
+        """Return the fraction of the `own` step that is not our cost. All sites' steps are about equally long."""
+        if not own.step_seconds:
+            return 1.0
+        seconds = self.script.estimate() or own.step_seconds - (own.work_seconds if own.is_gradient else 0.0)
+        return min(1.0, max(0.0, seconds / own.step_seconds))
 
     def _remember(self, gain: Gain) -> None:
         total = add_gains([self.total, gain])

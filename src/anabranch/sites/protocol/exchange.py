@@ -14,9 +14,9 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
-from torch.autograd.profiler import record_function
 
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.job import REGULAR, Job
@@ -26,6 +26,7 @@ from anabranch.sites.protocol.mesh import Mesh
 from anabranch.sites.protocol.transfer import Mean
 from anabranch.sites.system import Workers
 from anabranch.sites.transport.client import JobClient
+from anabranch.utils.torch_compat import profiled
 
 RoundFunction = Callable[[Mesh | None, float], Any]
 """A function that computes a round's result over the links to the other members, which are None if there are none.
@@ -34,6 +35,7 @@ Its second argument is this site's weight in the mean, which is 0 if its update 
 round has to be repeated.
 """
 
+_Outcome = tuple[Any, Mapping[str, Tensor]]  # the result and the attachments of one exchange
 _WITHDRAWN = -1.0  # in place of the assumed weight of an update that has left too soon
 
 
@@ -150,20 +152,22 @@ class Exchanger:
         system = self._client.system
         began = system.now()
         is_alone = len(job.members) == 1
-        exchange = partial(self._exchange, None if is_alone else mesh, proposal)
+        exchange = partial(_run_exchange, None if is_alone else mesh, proposal)
         early = self._find_early(job) if proposal.arrival.is_gradient else None
         assumed = 0.0 if is_alone else self._assume_weight(job, proposal.arrival)
         if early:
             assumed = early.weight if early.is_valid else _WITHDRAWN
         headers = [Header(proposal.arrival, proposal.length, proposal.has_changed, proposal.sample, assumed)]
-        first = None
+        first: Callable[[], _Outcome] | None = None
         if not is_alone:
             mesh.has_followers = bool(job.last and job.last.has_followers)
             usage = mesh.meter.read()
             wait_for_headers = _send_header(mesh, headers[0])
-            if assumed:
-                first = self._workers.start(partial(exchange, early.weight if early else assumed, early))
-            with record_function("anabranch::headers"):
+            if early:  # It has a thread already.
+                first = self._continue_early(mesh, proposal, early)
+            elif assumed:
+                first = partial(self._wait_for, self._workers.start(partial(exchange, assumed)))
+            with profiled("anabranch::headers"):
                 headers = wait_for_headers()
             if not early:  # Otherwise the headers have waited behind the data.
                 mesh.meter.discard_seconds(usage)
@@ -175,9 +179,7 @@ class Exchanger:
         weight = weights[job.members.index(self._site)]
         if early:
             early.is_accepted = assumed == weight
-        if first:
-            system.wait([first])
-        outcome = first.result() if first else exchange(weight)
+        outcome = first() if first else exchange(weight)
         is_repeated = any(x.assumed_weight not in (0, right) for x, right in zip(headers, weights, strict=True))
         if is_repeated:
             del outcome, first
@@ -186,19 +188,13 @@ class Exchanger:
             outcome = outcome[0], {**outcome[1], **proposal.refresh(mesh)}
         return Ballot(job.attempt, *outcome, began, system.now(), early is not None, is_repeated)
 
-    def _exchange(
-        self, mesh: Mesh | None, proposal: Proposal, weight: float, early: EarlyExchange | None = None
-    ) -> tuple[Any, Mapping[str, Tensor]]:
-        """Return the result and the attachments of one exchange, which continues any that has begun `early`."""
-        attached, request = start_attachments(mesh, proposal.attachments, weight)
-        with record_function("anabranch::average"):
-            if early and early.future:
-                self._client.system.wait([early.future])
-                result = early.future.result()
-            else:
-                result = proposal.exchange(mesh, weight)
-        request.wait()
-        return result, attached
+    def _continue_early(self, mesh: Mesh, proposal: Proposal, early: EarlyExchange) -> Callable[[], _Outcome]:
+        assert early.future is not None
+        return _begin_exchange(mesh, proposal, early.weight, partial(self._wait_for, early.future))
+
+    def _wait_for[T](self, future: Future[T]) -> T:
+        self._client.system.wait([future])
+        return future.result()
 
     def note_commit(self, job: Job, ballot: Ballot) -> None:
         """Learn from the round that `job` has just committed with this process's `ballot`."""
@@ -229,19 +225,39 @@ class Exchanger:
         return self._weights[0] if trains_on and is_steady and (arrival.items, arrival.terms) == self._counts else 0.0
 
 
+def _run_exchange(mesh: Mesh | None, proposal: Proposal, weight: float) -> _Outcome:
+    return _begin_exchange(mesh, proposal, weight, partial(proposal.exchange, mesh, weight))()
+
+
+def _begin_exchange(
+    mesh: Mesh | None, proposal: Proposal, weight: float, average: Callable[[], Any]
+) -> Callable[[], _Outcome]:
+    """Begin to send the attachments. Return a function that waits for the `average` of the updates, and for those."""
+    attached, request = start_attachments(mesh, proposal.attachments, weight)
+
+    def finish() -> _Outcome:
+        with profiled("anabranch::average"):
+            result = average()
+        request.wait()
+        return result, attached
+
+    return finish
+
+
 def _send_header(mesh: Mesh, own: Header) -> Callable[[], list[Header]]:
     """Begin to send the header `own` to the other sites. Return a function that waits for the headers of all sites."""
     numbers = [*own.arrival, own.length, own.has_changed, own.assumed_weight]
-    exact = torch.tensor(numbers, dtype=torch.float64, device="cpu").view(torch.float32)
-    sample = torch.tensor(own.sample, dtype=torch.float64, device="cpu").float()  # It is most of the header.
-    row = torch.cat([exact, sample])
+    exact = np.array(numbers, np.float64).view(np.float32)
+    with np.errstate(over="ignore"):
+        sample = np.array(own.sample, np.float32)  # It is most of the header.
+    row = torch.from_numpy(np.concatenate([exact, sample]))
     gatherings = mesh.map(lambda route: route.link.start_small_gather(row))
 
     def wait() -> list[Header]:
         for _, request in gatherings:
             request.wait()
-        rows = gatherings[0][0]
-        fields = rows[:, : len(exact)].clone().view(torch.float64).tolist()
+        rows = gatherings[0][0].numpy()
+        fields = rows[:, : len(exact)].copy().view(np.float64).tolist()
         return [
             Header(parse_arrival(arrival), int(length), bool(has_changed), sums, assumed)
             for (*arrival, length, has_changed, assumed), sums in zip(

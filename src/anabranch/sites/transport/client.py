@@ -132,7 +132,8 @@ class JobClient(ABC):
     def update_status(self, **fields: Any) -> None:
         """Set `fields` of this process's heartbeat, which the other sites and the coordinator read."""
         with self._lock:  # Several threads write, and a reader must see all fields of one call or none.
-            self.status = replace(self.status, **fields)
+            if any(getattr(self.status, name) != value for name, value in fields.items()):
+                self.status = replace(self.status, **fields)
 
     def get_heartbeat(self, site: str) -> Heartbeat:
         """Return the heartbeat that stands for the site with the ID `site`: that of this process's first partner."""

@@ -59,6 +59,8 @@ class RelayClient(JobClient):
         self._outbox = deque[dict[str, Any]](maxlen=_MAX_QUEUED)
         self._runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
         self._loop = self._runner.get_loop()
+        self._calls = deque[Callable[[], object]]()
+        self._is_woken = False
         self._has_mail = asyncio.Event()
         self._is_closing = asyncio.Event()
         self._conversation: asyncio.Task[Any] | None = None  # the one whose connection is in use
@@ -92,8 +94,16 @@ class RelayClient(JobClient):
 
     def call_soon(self, function: Callable[[], object]) -> None:
         """Have the client's thread call `function`, unless the client has been closed."""
-        with suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(function)
+        self._calls.append(function)
+        if not self._is_woken:  # Waking it costs a system call, and the other threads their turn.
+            self._is_woken = True
+            with suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self._make_calls)
+
+    def _make_calls(self) -> None:
+        self._is_woken = False
+        while self._calls:
+            self._calls.popleft()()
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run `work` until it ends or the client is closed. Only the client's thread may call this."""
@@ -218,8 +228,10 @@ class RelayClient(JobClient):
                 self._job_definition = dict([answer["settings"]])
             if "job" in answer:
                 self._check_protocol(answer.get("protocol", 2))
+                pause = self._choose_pause()
                 self._set_job(parse_job(answer["job"]))
-                self._has_mail.set()  # The next heartbeat may be due sooner.
+                if self._choose_pause() < pause:
+                    self._has_mail.set()
             if "beats" in answer and self.job:
                 self.absent = answer["absent"]
                 self.endings = answer["endings"]
