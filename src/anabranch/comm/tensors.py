@@ -11,7 +11,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.utils.copy_on_write import as_bytes
 
-_HASHED_WORDS, _MAX_HASHED_PIECES = 2**13, 32  # Pieces limit the temporaries, but each launches kernels.
+_HASHED_WORDS, _MAX_HASHED_PIECES = 2**16, 32  # Pieces limit the temporaries, but each launches kernels.
 _SCATTER = 0x2545F491  # odd, so that a product loses no bit
 
 

@@ -143,9 +143,8 @@ def sample_weights(
             values = _take_elements(fragments, layout.find_indices(positions))
     rows = values.cpu().double().numpy()
     with np.errstate(all="ignore"):  # Weights that have diverged are reported elsewhere.
-        return np.einsum("ij,j", rows, _make_run_factors(run)).tolist(), float(
-            np.einsum("ij,ij", rows, rows)
-        ) / rows.size
+        sums = np.einsum("ij,j", rows, _make_run_factors(run))
+        return sums.tolist(), float(np.einsum("ij,ij", rows, rows)) / rows.size
 
 
 @lru_cache(maxsize=1)

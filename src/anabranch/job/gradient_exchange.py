@@ -16,7 +16,7 @@ from anabranch.job.mean_parts import (
     MeanPart,
     RoundMean,
     Staged,
-    allocate_flat,
+    allocate_zeros,
     compress_alone,
     iter_overlaps,
     make_mean,
@@ -202,7 +202,7 @@ class GradientExchange:
             if self._stream:
                 values = allocate_on_host([length], dtype, for_device=self._stream.device)
             else:
-                values = allocate_flat(length, dtype)
+                values = allocate_zeros(length, dtype)
             mean = StreamedMean(route.link, values, make_codec(buffers.compress), is_pair=buffers.is_pair)
             buffers.means[key] = mean
         return mean

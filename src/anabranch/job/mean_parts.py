@@ -103,7 +103,7 @@ class RoundMean:
 
 def weigh_slices(x: Tensor, slices: Sequence[slice], weight: float) -> Tensor:
     """Return a copy of the `slices` of `x`, times `weight`."""
-    return gather_slices(allocate_flat(sum(each.stop - each.start for each in slices), x.dtype), x, slices, weight)
+    return gather_slices(allocate_zeros(sum(each.stop - each.start for each in slices), x.dtype), x, slices, weight)
 
 
 def compress_alone(slices: Sequence[slice], values: Tensor, residual: Tensor, codec: Codec) -> MeanPart:
@@ -128,11 +128,14 @@ def _pair_slices(packed: Tensor, x: Tensor, slices: Sequence[slice]) -> Iterator
     return zip(pieces, (x[each] for each in slices), strict=True)
 
 
-def allocate_flat(length: int, dtype: torch.dtype) -> Tensor:
-    """Return an empty host tensor. NumPy asks Linux for huge pages, without which filling it takes twice as long."""
+def allocate_zeros(length: int, dtype: torch.dtype) -> Tensor:
+    """Return a host tensor of zeros, which takes no memory until it is written to.
+
+    NumPy asks Linux for huge pages, without which filling it takes twice as long.
+    """
     if not length:
         return torch.empty(0, dtype=dtype, device="cpu")
-    return torch.from_numpy(np.empty(length * dtype.itemsize, np.uint8)).view(dtype)
+    return torch.from_numpy(np.zeros(length * dtype.itemsize, np.uint8)).view(dtype)
 
 
 def gather_slices(out: Tensor, x: Tensor, slices: Sequence[slice], factor: float = 1) -> Tensor:

@@ -5,12 +5,14 @@ from dataclasses import replace
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.compression import make_codec
+from anabranch.comm.compression import NONE, make_codec
 from anabranch.comm.compression.codec import prepare_codec
+from anabranch.job.checksums import has_kernel
 from anabranch.job.contribution import Stepper
 from anabranch.job.elastic_group import ElasticGroup
 from anabranch.job.exact_steps import ExactSteps
 from anabranch.job.handover import SHARED_OPTIMIZER
+from anabranch.job.mean_parts import allocate_zeros
 from anabranch.job.tuner import Tuner
 from anabranch.optim import FlatOptimizer
 from anabranch.strategies.allreduce import Allreduce
@@ -117,7 +119,7 @@ class SiteSteps:
     def _begin_exact(self, span: range, residual_name: str) -> None:
         """Begin exact steps, which keep their codec's residual under that name, or for "" have none."""
         w = self._task.objective.weights
-        residual = w.new_zeros(len(w) if residual_name else 0, device="cpu")
+        residual = allocate_zeros(len(w) if residual_name else 0, w.dtype)
         if residual_name:
             self._task.keep(residual_name, residual, role="residual")
         self._residual = residual
@@ -127,8 +129,13 @@ class SiteSteps:
         self._sites.steps.switch(is_exact=True)
 
     def _prepare_codec(self) -> None:
-        """Compile the kernels of any codec that may follow, since doing so in a round would pass for a slow link."""
-        name = self.tuner.likely_codec if self.tuner else self._get_compress()
+        """Compile the kernels of the next step's codec, since doing so in a round would pass for a slow link.
+
+        A large model needs Numba in any case, and will probably get a codec. So the next site need not wait for that.
+        """
+        name = self._get_compress()
+        if self.tuner and name == NONE and has_kernel(self._residual):
+            name = self.tuner.likely_codec
         if name != self._prepared and (codec := make_codec(name)):
             prepare_codec(codec, self._residual)
         self._prepared = name
