@@ -9,6 +9,7 @@ from torch import nn
 
 import anabranch
 from anabranch.errors import UsageError
+from anabranch.job.checksums import sample_weights
 from anabranch.job.model_meaning import describe_meaning
 from anabranch.job.shared_settings import describe_module
 from anabranch.loop.wrappers import BufferBroadcast
@@ -120,3 +121,13 @@ def test_parameters_stay_aligned_and_can_be_saved(strategy, first, tmp_path):
         assert not any(p.data_ptr() % 16 for p in model.parameters())
         save_model(model, tmp_path / "model.safetensors")
     assert not torch.equal(model[2].weight, before)
+
+
+@pytest.mark.parametrize("turn", [0, 1, 300])
+def test_sample_of_a_large_model_reads_the_current_weights(turn):
+    parameters = [nn.Parameter(torch.zeros(size, dtype=torch.bfloat16)) for size in (70_001, 3, 230_000)]
+    flat = FlatParameters(parameters, master=True)
+    flat.is_outdated = True
+    current = torch.cat([p.data.normal_() for p in parameters]).float()
+    assert sample_weights([flat.weights], turn, refresh=flat.refresh) == sample_weights([current], turn)
+    assert not torch.equal(flat.weights, current)

@@ -40,6 +40,16 @@ def test_message_error_and_decoded_values_have_the_same_bits(name, length, dtype
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize("name", [*EXACT, "1bit"])
+def test_mean_of_two_messages_has_the_bits_of_their_decoded_values(name, dtype):
+    x, y = draw(70_001, dtype)
+    (first, _, a), (second, _, b) = round_trip(name, x, y), round_trip(name, y * 77, x)
+    codec.decode_mean(make_codec(name), first, second, x)
+    assert torch.equal(x, (a + b) / 2)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [1, 255, 70_001])
 def test_one_bit_differs_only_by_the_rounding_of_its_scales(length, monkeypatch):
     (message, *actual), (expected_message, *expected) = with_both(monkeypatch, "1bit", *draw(length, torch.float32))

@@ -14,9 +14,11 @@ from torch.utils.data import DataLoader
 
 import anabranch
 from anabranch.errors import UsageError
+from anabranch.job import site_steps
 from anabranch.job.tuner import Tuner
 from anabranch.loop import adapters
 from anabranch.loop.arguments import DEFAULT_STRATEGY
+from anabranch.models import flat
 from anabranch.sites import Membership
 from anabranch.sites.protocol import exchange, state_transfer, transfer
 from anabranch.strategies.sync.choice import Choice
@@ -234,6 +236,24 @@ def test_auto_changes_to_local_steps_if_a_loop_makes_the_weights_differ(relay):
     loops = [Loop(), Loop(before_step=spoil)]
     first = finish(start_all(relay, loops, "auto", min_sites=2), shares_optimizer=False)
     assert not any(entry["dropped"] for entry in first.rounds[4:])
+
+
+@pytest.mark.parametrize(
+    "test",
+    [
+        test_site_that_is_dropped_within_a_step_returns_with_the_same_state,
+        test_auto_changes_to_local_steps_if_a_loop_makes_the_weights_differ,
+    ],
+)
+def test_weights_that_are_only_copied_on_demand_are_compared_and_sent_as_they_are(test, relay, monkeypatch):
+    monkeypatch.setattr(flat, "_plan_alignment", lambda sizes, _: (0, set(range(1, len(sizes)))))
+    test(relay)
+
+
+def test_auto_loads_no_codec_that_it_does_not_use(relay, monkeypatch):
+    monkeypatch.setattr(site_steps, "prepare_codec", lambda *_: pytest.fail("A codec was loaded."))
+    first = finish(start_all(relay, [Loop(), Loop()], "auto"))
+    assert {entry["choice"]["compress"] for entry in first.rounds if "choice" in entry} == {"none"}
 
 
 def test_overflow_at_one_site_skips_the_step_at_all(relay):

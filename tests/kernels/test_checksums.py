@@ -33,3 +33,10 @@ def test_sums_are_those_of_torch_and_each_kind_of_change_shows(dtype):
     for change in (flip_two_signs, change_last_bit, swap_two_values, swap_two_tiles, torch.neg_, lambda x: x.mul_(2)):
         change(changed := x.clone())
         assert summarize(changed, by_kernel=True)[0] != checksum, change
+
+
+@pytest.mark.parametrize("by_kernel", [True, False])
+def test_weight_is_applied_after_the_checksum(by_kernel):
+    x = torch.randn(5000, generator=torch.Generator().manual_seed(0))
+    assert summarize(weighted := x.clone(), by_kernel=by_kernel, weight=0.3) == summarize(x, by_kernel=by_kernel)
+    assert torch.equal(weighted, x * 0.3)

@@ -10,6 +10,7 @@ from anabranch.sites.log.job import Commit
 from anabranch.sites.log.pace import describe_balance
 from anabranch.sites.log.verdicts import Arrival
 from anabranch.sites.monitoring.gain_meter import GainMeter
+from anabranch.utils import own_time
 
 
 def make_log(round_seconds, rounds=30):
@@ -101,6 +102,21 @@ def test_split_job_is_compared_with_its_fastest_site_on_the_whole_batch():
     )
     assert meter.take_warning() == ""
     assert "roughly 1.50 times" in describe_balance(measure("b", {"a": (16, 1), "b": (8, 1)}, [0] * 9, 0)[1], "tokens")
+
+
+def test_site_alone_would_load_its_data_but_not_run_our_code(monkeypatch):
+    clock, meter = SimpleNamespace(now=0.0), GainMeter("a")
+    monkeypatch.setattr(own_time, "time", SimpleNamespace(perf_counter=lambda: clock.now))
+    for step in range(9):
+        clock.now += 0.5
+        with own_time.own_work:
+            clock.now += 0.4
+            with own_time.script_work:
+                clock.now += 0.1
+        meter.script.count_step(8)
+        arrivals = dict.fromkeys("ab", Arrival(step, 0, 1, batch=8, step_seconds=1.0))
+        meter.add_round(Commit("", step, {}, {}, arrivals, splits=True), clock.now, 0.0)
+    assert meter.total.speed_up == pytest.approx(1.2)
 
 
 @pytest.mark.parametrize(

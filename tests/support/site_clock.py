@@ -4,6 +4,7 @@ import threading
 
 from anabranch.job.job_steps import RoundWork
 from anabranch.sites import Membership
+from anabranch.sites.monitoring import gain_meter
 from anabranch.sites.protocol.exchange import Exchanger
 
 _LOCAL = threading.local()
@@ -27,5 +28,6 @@ def install(monkeypatch, round_seconds=lambda step: 0.001):
         return proposal._replace(arrival=arrival)
 
     monkeypatch.setattr(Membership, "read_work_time", lambda _: read())
+    monkeypatch.setattr(gain_meter, "read_script_time", read)
     monkeypatch.setattr(Exchanger, "add_times", add_times)
     monkeypatch.setattr(RoundWork, "take", lambda *_, **__: 0.0)

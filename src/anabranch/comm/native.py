@@ -12,7 +12,16 @@ from torch import Tensor
 from torch.distributed import ProcessGroup, Work
 
 from anabranch.comm import base, checks
-from anabranch.comm.base import Communicator, CompletedRequest, Op, Request, Window
+from anabranch.comm.base import (
+    Communicator,
+    CompletedRequest,
+    Op,
+    Request,
+    Window,
+    get_virtual_time,
+    is_native,
+    start_allreduce,
+)
 from anabranch.comm.nccl import DeviceGroup, DeviceGroups, find_obstacle, start_messages
 from anabranch.comm.reduce import HALF, divide, reduce_in_order
 from anabranch.comm.wrappers import CommunicatorWrapper
@@ -208,3 +217,31 @@ class _DeviceRequest:
 
     def wait(self) -> None:
         self._work.wait()
+
+
+def uses_native_buckets(comm: Communicator) -> bool:
+    """Return whether uncompressed buckets go through the library's allreduce.
+
+    The simulator has no non-blocking collectives, so it models their overlap with messages.
+    """
+    return is_native(comm) and get_virtual_time(comm) is None
+
+
+class NativeBucket:
+    """The slice `[start:stop]` of a `BucketedMean`, which the library averages in place. No rank serves a chunk."""
+
+    def __init__(self, comm: Communicator, start: int, stop: int) -> None:
+        self.start, self.stop, self._comm = start, stop, comm
+        self._request: Request = CompletedRequest()
+
+    def begin(self, x: Tensor, error: Tensor) -> None:  # noqa: ARG002
+        self._request = start_allreduce(self._comm, x[self.start : self.stop], "mean")
+
+    def try_serve(self) -> bool:
+        return True
+
+    def wait_for_rows(self) -> None:
+        pass
+
+    def wait_for_means(self) -> None:
+        self._request.wait()

@@ -31,8 +31,8 @@ from anabranch.comm.base import (
 )
 from anabranch.comm.compression.chunks import BLOCK, average_chunk, split_into_blocks, split_into_chunks
 from anabranch.comm.compression.codec import Codec, prepare_codec
-from anabranch.comm.compression.native_bucket import NativeBucket, uses_native_buckets
 from anabranch.comm.compression.shared_mean import SharedMean
+from anabranch.comm.native import NativeBucket, uses_native_buckets
 from anabranch.seeding import generator
 
 if TYPE_CHECKING:
