@@ -18,9 +18,6 @@ from anabranch.comm.base import (
     Op,
     Request,
     Window,
-    get_virtual_time,
-    is_native,
-    start_allreduce,
 )
 from anabranch.comm.nccl import DeviceGroup, DeviceGroups, find_obstacle, start_messages
 from anabranch.comm.reduce import HALF, divide, reduce_in_order
@@ -224,7 +221,7 @@ def uses_native_buckets(comm: Communicator) -> bool:
 
     The simulator has no non-blocking collectives, so it models their overlap with messages.
     """
-    return is_native(comm) and get_virtual_time(comm) is None
+    return base.is_native(comm) and base.get_virtual_time(comm) is None
 
 
 class NativeBucket:
@@ -235,7 +232,7 @@ class NativeBucket:
         self._request: Request = CompletedRequest()
 
     def begin(self, x: Tensor, error: Tensor) -> None:  # noqa: ARG002
-        self._request = start_allreduce(self._comm, x[self.start : self.stop], "mean")
+        self._request = base.start_allreduce(self._comm, x[self.start : self.stop], "mean")
 
     def try_serve(self) -> bool:
         return True
