@@ -209,16 +209,17 @@ def decode_mean(codec: Codec, first: Tensor, second: Tensor, out: Tensor) -> Non
     count = len(out)
     match codec if uses_numba(out) else None:
         case BFloat16():
-            average_bfloat16(*(Memory(_view_bfloat16(each, count)).array for each in (first, second)), out.numpy())
+            one, other = (Memory(_view_bfloat16(each, count)).array for each in (first, second))
+            average_bfloat16(one, other, out.numpy())
         case Int8():
             average_int8(*_split_int8_message(first, count), *_split_int8_message(second, count), out.numpy())
         case FewBits(bits) as few:
             average_few_bits(out.numpy(), bits, *few.split_message(first, count), *few.split_message(second, count))
         case _:
-            other = torch.empty_like(out)
+            decoded = torch.empty_like(out)
             codec.decode(first, out)
-            codec.decode(second, other)
-            out.add_(other).div_(2)
+            codec.decode(second, decoded)
+            out.add_(decoded).div_(2)
 
 
 def uses_numba(x: Tensor) -> bool:
