@@ -3,15 +3,14 @@
 import re
 from collections.abc import Sequence
 from functools import partial
-from itertools import compress
 
 import numpy as np
 
 from anabranch.data.tables.dates import parse_compact_date, parse_date, parse_duration, series_to_seconds, to_seconds
 from anabranch.data.tables.hidden_categories import reveal_categories
-from anabranch.data.tables.numerals import is_missing, parse_any_number, parse_number, remove_marks, split_unit
+from anabranch.data.tables.numerals import find_missing, parse_any_number, parse_number, remove_marks, split_unit
 from anabranch.data.tables.schema import ColumnSchema
-from anabranch.data.tables.shapes import convert_dates, convert_numbers
+from anabranch.data.tables.shapes import convert_dates, convert_numbers, pick_shapes
 from anabranch.data.tables.table import Factors, Table, merge_equal, shorten_cell
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
@@ -47,10 +46,12 @@ def read_numbers(table: Table, index: int, column: ColumnSchema) -> Array:
     if table.is_parsed(index) and column.type == "numeric":
         return table.numbers(index)
     values, codes = table.strings(index)
-    missing = set(reveal_categories(column.missing_words, values))
-    is_present = [not (value in missing or is_missing(value)) for value in values]
-    texts = list(compress(values, is_present))
-    if (numbers := convert_cells(texts, column)) is None:
+    missing = find_missing(values).union(reveal_categories(column.missing_words, values))
+    texts = [value for value in values if value not in missing] if missing else values
+    numbers = table.seconds.get((index, column.day_first)) if column.type == "date" else None
+    if numbers is None or len(numbers) != len(texts):
+        numbers = convert_cells(texts, column)
+    if numbers is None:
         parsed = [parse_cell(text, column) for text in texts]
         if None in parsed:
             code = values.index(texts[parsed.index(None)])
@@ -60,14 +61,14 @@ def read_numbers(table: Table, index: int, column: ColumnSchema) -> Array:
     if len(texts) == len(values):
         return numbers[codes]
     with_missing = np.full(len(values), np.nan)
-    with_missing[is_present] = numbers
+    with_missing[[value not in missing for value in values]] = numbers
     return with_missing[codes]
 
 
 def convert_cells(texts: Sequence[str], column: ColumnSchema) -> Array | None:
     """Return the result of `parse_cell` for all `texts` at once, or None unless they are valid and written alike."""
     if column.type == "date":
-        return convert_dates(texts, day_first=column.day_first)
+        return convert_dates(texts, pick_shapes(texts) or (), day_first=column.day_first)
     return (
         None if column.unit == DURATION else convert_numbers(texts, column.decimal, partial(parse_cell, column=column))
     )

@@ -7,8 +7,9 @@ import numpy as np
 import pandas as pd
 
 from anabranch.data.tables.evidence import is_related
-from anabranch.data.tables.numerals import parse_any_number, remove_marks, split_unit
+from anabranch.data.tables.numerals import find_missing, parse_any_number, remove_marks, split_unit
 from anabranch.data.tables.roles import distinct_fraction, has_label_name, is_id_column, is_one_to_one
+from anabranch.data.tables.shapes import convert_numbers
 from anabranch.data.tables.table import Table
 from anabranch.data.tensors import Array
 
@@ -97,15 +98,24 @@ def _ends_with_sum(table: Table, index: int) -> bool:
         values = table.numbers(index).astype(np.float64)
     else:
         texts, codes = table.strings(index)
-        values = np.array([_to_amount(text) for text in texts])[codes]
+        values, missing = np.full(len(texts), np.nan), find_missing(texts)
+        present = [text for text in texts if text not in missing]
+        amounts = convert_numbers(present, ".", _parse_amount)
+        values[[text not in missing for text in texts]] = list(map(_to_amount, present)) if amounts is None else amounts
+        values = values[codes]
     total, others = values[-1], np.nan_to_num(values[:-1])
-    rounding = 0.005 * np.sqrt(len(others)) * (np.nan_to_num(values) % 1).any()  # of cells shown with two decimals
+    has_fractions = (np.floor(values) < values).any()
+    rounding = 0.005 * np.sqrt(len(others)) if has_fractions else 0.0  # of cells shown with two decimals
     rounding = min(rounding, _MAX_ROUNDING * abs(total))  # Small fractions would all pass for a total.
     return bool(np.count_nonzero(others) > 2 and abs(total - others.sum()) <= rounding + 1e-9 * abs(total))
 
 
+def _parse_amount(text: str) -> float | None:
+    return parse_any_number(split_unit(remove_marks(text))[0])
+
+
 def _to_amount(cell: object) -> float:
-    number = parse_any_number(split_unit(remove_marks(str(cell).strip()))[0])
+    number = _parse_amount(str(cell).strip())
     return np.nan if number is None else float(number)
 
 

@@ -2,6 +2,7 @@
 
 import re
 from collections import Counter
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import cached_property
 from itertools import islice
@@ -11,7 +12,7 @@ import numpy as np
 import pandas as pd
 
 from anabranch.data.formats.content import Schema
-from anabranch.data.tables.cells import BOOLEANS, COMPACT, DURATION, MARKED, MONTH_FIRST, convert_cells, parse_cell
+from anabranch.data.tables.cells import BOOLEANS, COMPACT, DURATION, MARKED, MONTH_FIRST, parse_cell
 from anabranch.data.tables.dates import (
     find_day_orders,
     guess_day_first,
@@ -22,6 +23,7 @@ from anabranch.data.tables.dates import (
     zone_name,
 )
 from anabranch.data.tables.numerals import (
+    find_missing,
     infer_decimal_marks,
     is_currency,
     is_missing,
@@ -32,8 +34,9 @@ from anabranch.data.tables.numerals import (
     split_unit,
 )
 from anabranch.data.tables.schema import ColumnSchema
-from anabranch.data.tables.shapes import pick_shapes
+from anabranch.data.tables.shapes import convert_dates, pick_shapes
 from anabranch.data.tables.table import Table, shorten_cell
+from anabranch.data.tensors import Array
 from anabranch.errors import DataError, flag
 
 Override = Literal["numeric", "categorical"] | None
@@ -48,6 +51,28 @@ _SAMPLED_VALUES = 200  # Number of distinct cells that decide whether it is wort
 _BRACKET = re.compile(r"[<>≤≥]=? ?\d+|\d+ ?(?:\+|plus|(?:or |and )?(?:more|less|over))|\d+ ?[-–] ?\d+", re.IGNORECASE)
 _PLAIN = re.compile(r"-?\d+(?:\.\d+)?(?:e[-+]?\d+)?", re.ASCII)
 _GROUPED = re.compile(r"\d\.\d{3}(?!\d)")
+
+
+class _CellCounts(Mapping[str, int]):
+    """The number of rows of each text that is not missing. A long column of dates or amounts needs only the texts."""
+
+    def __init__(self, values: list[str], codes: Array) -> None:
+        self._values, self._codes, missing = values, codes, find_missing(values)
+        self._texts = [value for value in values if value not in missing] if missing else values
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._texts)
+
+    def __len__(self) -> int:
+        return len(self._texts)
+
+    def __getitem__(self, text: str) -> int:
+        return self._counts[text]
+
+    @cached_property
+    def _counts(self) -> dict[str, int]:
+        counts = zip(self._values, np.bincount(self._codes).tolist(), strict=True)
+        return {value: count for value, count in counts if not is_missing(value)}
 
 
 class TypeInference:
@@ -76,15 +101,13 @@ class TypeInference:
             return replace(column, type="date", notation=COMPACT)
         if table.is_parsed(index):
             return replace(column, decimal=table.decimal or ".")
-        values, codes = table.strings(index)
-        counts = zip(values, np.bincount(codes).tolist(), strict=True)
-        cells = {value: count for value, count in counts if not is_missing(value)}
+        cells = _CellCounts(*table.strings(index))
         if not cells and not any(table.factorize(index)[0]):
             return replace(column, type="ignored", reason="no values")
         return self._infer_text(column, cells, override, is_target=is_target)
 
     def _infer_text(
-        self, column: ColumnSchema, cells: dict[str, int], override: Override, *, is_target: bool
+        self, column: ColumnSchema, cells: Mapping[str, int], override: Override, *, is_target: bool
     ) -> ColumnSchema:
         """Infer the type of a text column from `cells`, the number of rows of each text that is not missing."""
         if cells and all(text.lower() in BOOLEANS for text in cells):
@@ -94,7 +117,7 @@ class TypeInference:
             examples = pick_shapes(list(cells)) or list(cells)
             may_be_marked = any(remove_marks(text) != text for text in examples)
             typed = self._as_marked(column, cells) if may_be_marked else None
-            deciding = {text: cells[text] for text in examples} if _are_alike_amounts(examples) else cells
+            deciding = dict.fromkeys(examples, 1) if _are_alike_amounts(examples) else cells
             if typed := typed or self._as_numbers(column, deciding, forced=bool(override)):
                 return typed
             if override:
@@ -117,7 +140,7 @@ class TypeInference:
         share = float(np.mean(codes == values.index("None"))) if "None" in values else 0.0
         return replace(column, type="categorical", fragile_share=share)
 
-    def _describe_codes(self, column: ColumnSchema, cells: dict[str, int], *, is_target: bool) -> str:
+    def _describe_codes(self, column: ColumnSchema, cells: Mapping[str, int], *, is_target: bool) -> str:
         """Return the reason why a column of digits holds codes and not amounts, or "" if there is none."""
         if not cells or not all(text.isascii() and text.isdecimal() for text in cells):
             return ""
@@ -145,7 +168,7 @@ class TypeInference:
         cells = [text for text in self.table.strings(index)[0] if not is_missing(text)]
         return len(cells) > 2 and all(map(parse_compact_date, cells))
 
-    def _as_marked(self, column: ColumnSchema, cells: dict[str, int]) -> ColumnSchema | None:
+    def _as_marked(self, column: ColumnSchema, cells: Mapping[str, int]) -> ColumnSchema | None:
         """Return the column as numeric if some of its amounts are written as (5), 5- or <5."""
         marked = [text for text in cells if remove_marks(text) != text]
         # Among a few integers, such cells are grades or age groups.
@@ -160,7 +183,7 @@ class TypeInference:
         self.notes.append(f"Reading cells such as '{marked[0]}' in {subject} as {remove_marks(marked[0])}")
         return replace(typed, notation=MARKED)
 
-    def _as_numbers(self, column: ColumnSchema, cells: dict[str, int], *, forced: bool) -> ColumnSchema | None:
+    def _as_numbers(self, column: ColumnSchema, cells: Mapping[str, int], *, forced: bool) -> ColumnSchema | None:
         """Return the column as numeric, or None if too many of its cells are not numbers."""
         if cells and self._table_mark != "," and all(map(_PLAIN.fullmatch, cells)):
             return column  # This shortcut serves the common case of a numeric column with missing values.
@@ -221,7 +244,7 @@ class TypeInference:
         marks = infer_decimal_marks(split_unit(text)[0] for values in texts for text in values[:_SAMPLED_VALUES])
         return "," if marks == {","} else "." if marks or table.dtypes is not None else ""
 
-    def _as_dates(self, column: ColumnSchema, cells: dict[str, int], examples: list[str]) -> ColumnSchema | None:
+    def _as_dates(self, column: ColumnSchema, cells: Mapping[str, int], examples: list[str]) -> ColumnSchema | None:
         """Return the column as dates, or None if too many of its cells are not. `examples` has each of their shapes."""
         sample = [
             parse_date(text, day_first=True) or parse_date(text, day_first=False)
@@ -235,7 +258,10 @@ class TypeInference:
         if orders == {False}:
             column = replace(column, notation=MONTH_FIRST)
         column = replace(column, type="date", day_first=day_first, zone=zone_name(dates[0].tzinfo))
-        if (accepted := self._accept(column, cells)) and example and not orders:
+        if (seconds := convert_dates(list(cells), examples, day_first=day_first)) is not None:
+            self.table.seconds[column.position, day_first] = seconds
+        accepted = self._accept(column, cells) if seconds is None else column
+        if accepted and example and not orders:
             self.notes.append(
                 f"The dates in {self.table.describe_column(column.position)} of {self.table.path}, such as "
                 f"'{example}', are ambiguous and are read with the {'day' if day_first else 'month'} first. If that is "
@@ -243,15 +269,13 @@ class TypeInference:
             )
         return accepted
 
-    def _accept(self, column: ColumnSchema, cells: dict[str, int], *, forced: bool = False) -> ColumnSchema | None:
+    def _accept(self, column: ColumnSchema, cells: Mapping[str, int], *, forced: bool = False) -> ColumnSchema | None:
         """Return a column of dates or times with its stray words as missing values, or None if it has too many."""
-        if convert_cells(list(cells), column) is not None:
-            return column
         other = replace(column, day_first=not column.day_first)  # Dates in the other order are errors, not words.
         strays = [text for text in cells if parse_cell(text, column) is None and parse_cell(text, other) is None]
         return self._with_missing_words(column, cells, strays) if forced or _has_few_strays(cells, strays) else None
 
-    def _with_missing_words(self, column: ColumnSchema, cells: dict[str, int], strays: list[str]) -> ColumnSchema:
+    def _with_missing_words(self, column: ColumnSchema, cells: Mapping[str, int], strays: list[str]) -> ColumnSchema:
         if strays:
             location = self._locate(column.position, strays[0])
             others = sum(cells[text] for text in strays) - 1
@@ -267,7 +291,7 @@ class TypeInference:
             )
         return replace(column, missing_words=tuple(strays))
 
-    def _reject_mixed_target(self, column: ColumnSchema, cells: dict[str, int]) -> None:
+    def _reject_mixed_target(self, column: ColumnSchema, cells: Mapping[str, int]) -> None:
         """Raise `DataError` if a target has too many words for a regression, and too many numbers to be classes."""
         words = [text for text in cells if parse_any_number(split_unit(text)[0]) is None]
         if words and len(cells) - len(words) > max(_FEW_VALUES, sum(cells.values()) // 4):
@@ -283,7 +307,7 @@ class TypeInference:
         code = next(code for code, value in enumerate(values) if text in (value, remove_marks(value)))
         return self.table.describe_cell(index, int(np.argmax(codes == code)))
 
-    def _reject_lists(self, index: int, cells: dict[str, int]) -> None:
+    def _reject_lists(self, index: int, cells: Mapping[str, int]) -> None:
         """Raise `DataError` if each cell has several numbers, which are features and not an identifier."""
         if all(len(parts := text.split()) > 1 and all(map(is_number, parts)) for text in cells):
             text, (values, codes) = next(iter(cells)), self.table.strings(index)
@@ -303,7 +327,7 @@ def _are_alike_amounts(texts: list[str]) -> bool:
     return len({unit for _, unit in amounts}) == 1 and len(infer_decimal_marks(x for x, _ in amounts)) < 2
 
 
-def _has_few_strays(cells: dict[str, int], strays: list[str]) -> bool:
+def _has_few_strays(cells: Mapping[str, int], strays: list[str]) -> bool:
     """Return whether the `strays` among a column's `cells` are mistakes or placeholders, and not categories."""
     if not strays:
         return True

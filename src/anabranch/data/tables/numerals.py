@@ -42,6 +42,12 @@ def is_missing(text: str) -> bool:
     return text.lower() in MISSING
 
 
+def find_missing(texts: Iterable[str]) -> set[str]:
+    """Return the missing-value markers among `texts`."""
+    longest = max(map(len, MISSING))
+    return {text for text in texts if len(text) <= longest and is_missing(text)}
+
+
 def is_number(text: str) -> bool:
     """Return whether `text` is an integer or a number with a decimal point or decimal comma."""
     # Most numbers are integers, which can be recognized without a regex.

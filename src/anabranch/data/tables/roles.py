@@ -97,7 +97,7 @@ def has_label_name(table: Table, index: int) -> bool:
 
 def is_one_to_one(codes: Array, labels: Array) -> bool:
     """Return whether two arrays of codes from 0 divide the rows into the same groups, of two rows on average."""
-    distinct, classes = len(np.unique(codes)), int(labels.max()) + 1
+    distinct, classes = np.count_nonzero(np.bincount(codes)), int(labels.max()) + 1
     if not 1 < distinct == classes <= len(labels) // 2:
         return False
     return len(np.unique(codes.astype(np.int64) * classes + labels)) == classes

@@ -32,7 +32,7 @@ def pick_shapes(texts: Sequence[str]) -> list[str] | None:
     is_digit = (content >= ord("0")) & (content <= ord("9"))
     is_masked = is_digit & (content != ord("0"))
     is_masked[1:] |= is_digit[1:] & is_digit[:-1]
-    shapes = np.where(is_masked, ord("1"), content).tobytes().split(b"\n")
+    shapes = (content - is_masked * (content - np.uint8(ord("1")))).tobytes().split(b"\n")
     distinct = dict.fromkeys(shapes)
     if len(shapes) != len(texts) or len(distinct) > _MAX_SHAPES:
         return None
@@ -58,9 +58,14 @@ def convert_numbers(texts: Sequence[str], decimal: str, parse: Callable[[str], f
     return None
 
 
-def convert_dates(texts: Sequence[str], *, day_first: bool) -> Array | None:
-    """Return the seconds since 1970 of the `texts`, if all are valid dates in one format of digits, without a zone."""
-    formats = {_find_format(text, day_first=day_first) for text in pick_shapes(texts) or ()}
+def convert_dates(texts: Sequence[str], examples: Sequence[str], *, day_first: bool) -> Array | None:
+    """Return the seconds since 1970 of the `texts`, if all are valid dates in one format of digits, without a zone.
+
+    `examples` has each of their shapes.
+    """
+    if len(texts) < _MIN_CELLS:
+        return None
+    formats = {_find_format(text, day_first=day_first) for text in examples}
     if len(formats) != 1 or None in formats or b":6" in _join(texts):  # pandas would accept leap seconds.
         return None
     with suppress(ValueError):

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
-from unicodedata import normalize
+from unicodedata import is_normalized, normalize
 
 import numpy as np
 import numpy.typing as npt
@@ -62,6 +62,8 @@ class Table:
         read_text: Function that reads the given columns of a text file again as strings, in the chunks of `frames`.
         padded: Whether a text file may have integers with leading zeros or a plus sign, which `frames` has lost.
         columns: Indices of the columns that are not entirely empty.
+        seconds: The dates that type inference has converted, by column and by whether the day is first. Each array has
+            a value for each of the column's `strings` that is no missing-value marker.
     """
 
     path: Path
@@ -75,6 +77,7 @@ class Table:
     read_text: Callable[[Sequence[int]], Iterator[pd.DataFrame]] | None = None
     padded: bool = False
     columns: list[int] = field(init=False)
+    seconds: dict[tuple[int, bool], Array] = field(init=False, default_factory=dict)
 
     def __post_init__(self) -> None:
         self._chunk_dtypes = list(map(column_dtypes, self.frames))
@@ -111,10 +114,7 @@ class Table:
     def strings(self, index: int) -> Factors:
         """Return the distinct cells of a column as strings, with "" for nulls, and the code of each row."""
         if index not in self._factors:
-            column = self.column(index).astype(object)
-            codes, distinct = pd.factorize(column.where(column.notna(), ""))
-            # Strings that differ only in surrounding whitespace or Unicode composition are the same value.
-            self._factors[index] = merge_equal([normalize("NFC", str(item)).strip() for item in distinct], codes)
+            self._factors[index] = _factorize_cells(self.column(index))
         return self._factors[index]
 
     def factorize(self, index: int) -> Factors:
@@ -199,6 +199,19 @@ class Table:
             f"Found a missing value{shown} in {self.describe_cell(index, row)}{more}. Fill in the missing values or "
             "remove those rows."
         )
+
+
+def _factorize_cells(column: pd.Series) -> Factors:
+    """Factorize a column as strings. Those that differ only in outer whitespace or Unicode composition are equal."""
+    if isinstance(column.dtype, pd.StringDtype):  # This makes Python strings only of the distinct cells.
+        codes, distinct = pd.factorize(column.fillna(""))
+        texts = distinct.to_numpy(object).tolist()
+        if is_normalized("NFC", "\n".join(texts)) and list(map(str.strip, texts)) == texts:
+            return texts, codes
+    else:
+        column = column.astype(object)
+        codes, distinct = pd.factorize(column.where(column.notna(), ""))
+    return merge_equal([normalize("NFC", str(item)).strip() for item in distinct], codes)
 
 
 def merge_equal(values: Sequence[str], codes: npt.NDArray[np.int64]) -> Factors:

@@ -124,6 +124,7 @@ def iter_text_blocks(file: IO[bytes], encoding: str, path: Path) -> Iterator[str
 
 
 WHITESPACE = r"\s+"
+_GROUP_MARKS = list(b":/.-")  # None of them is a separator.
 SEPARATORS = (",", ";", "\t", "|", WHITESPACE)
 COMMENT = re.compile(r"(?:#|%|//|@)[ \t]*")  # Text cells and Excel errors such as #N/A can also start this way.
 
@@ -236,13 +237,16 @@ class TableLayout:
 
 def has_padded_integer(text: str, layout: TableLayout) -> bool:
     """Return whether a cell of `text` is an integer with a leading zero or plus sign, such as 00501 or +1."""
-    codes = np.frombuffer(f"\n{text}".encode(), np.uint8)
+    codes = np.frombuffer(f"\n{text}\n\n".encode(), np.uint8)
     is_digit = codes - np.uint8(ord("0")) < 10
     in_number = (
         is_digit | (codes == ord(layout.decimal)) | (codes == ord("-")) | (codes == ord("+")) | (codes == ord("e"))
     )
-    # This test is many times faster than the regular expression, and rules out most numeric tables.
-    if not (((codes[1:-1] == ord("0")) | (codes[1:-1] == ord("+"))) & is_digit[2:] & ~in_number[:-2]).any():
+    # These tests are many times faster than the regular expression, and rule out most tables.
+    is_start = ((codes[1:-1] == ord("0")) | (codes[1:-1] == ord("+"))) & is_digit[2:] & ~in_number[:-2]
+    starts = np.flatnonzero(is_start) + 1
+    ends = starts + 2 + is_digit[starts + 2]  # Dates, times and amounts have groups of two or three digits.
+    if (np.isin(codes[starts - 1], _GROUP_MARKS) | np.isin(codes[ends], _GROUP_MARKS)).all():
         return False
     edge = r"\s" if layout.separator == WHITESPACE else rf"\n{re.escape(layout.separator)}"
     return bool(re.search(rf"[{edge}] *{layout.quote}?[0+]\d+{layout.quote}? *[{edge}]", f"\n{text}\n"))
