@@ -1,8 +1,8 @@
 """The training loops behind `BernoulliRBM.fit` (whole epochs) and `BernoulliRBM.partial_fit` (one update)."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -17,7 +17,7 @@ from anabranch.models import RBM
 from anabranch.objectives import Objective
 from anabranch.objectives.layerwise import build_contrastive_divergence
 from anabranch.objectives.numerics import Numerics
-from anabranch.optim import Rule
+from anabranch.optim import FlatOptimizer, Rule
 from anabranch.seeding import derive_seed
 from anabranch.strategies import FixedEpochs, Shard, Strategy, Task, run_task
 from anabranch.strategies.registry.declaration import Capabilities
@@ -32,15 +32,31 @@ from anabranch.training.workload import RankPhases
 from anabranch.types import Batch
 from anabranch.utils.cores import using_threads
 
+_MAX_BATCH_SIZES = 2  # A stream has one size, and another for its last batch.
+
+
+class RBMState(NamedTuple):
+    """The CPU tensors that an update of an RBM reads and returns.
+
+    Attributes:
+        parameters: The weights, the visible biases and the hidden biases.
+        chains: Hidden states of the persistent Gibbs chains, of shape [chains, hidden].
+        velocity: The momentum buffer [P], or None if there is none.
+    """
+
+    parameters: Sequence[Tensor]
+    chains: Tensor
+    velocity: Tensor | None = None
+
 
 @dataclass(frozen=True)
 class RBMLearner:
-    """A helper that trains an RBM with fixed settings, either for whole epochs or for a single update.
+    """The settings with which an RBM is trained, and its training for whole epochs.
 
     Attributes:
         strategy: Distributed strategy that `fit` uses.
         capabilities: Features that the strategy supports.
-        rule: Optimizer settings that `step` uses.
+        rule: Optimizer settings that an `RBMStepper` uses.
         workers: Workers that `fit` uses.
         batch_size: Minibatch size per worker.
         k: Number of Gibbs steps per update.
@@ -63,9 +79,9 @@ class RBMLearner:
     centred: bool
     temperatures: int
 
-    def make_zero_states(self, rbm: RBM) -> Tensor:
-        """Return all-zero initial hidden states for the persistent Gibbs chains, of shape [chains, hidden]."""
-        return torch.zeros(self.chains, rbm.hidden, dtype=rbm.weight.dtype)
+    def make_zero_states(self, weight: Tensor) -> Tensor:
+        """Return all-zero states [chains, hidden] for the persistent Gibbs chains of an RBM with this `weight`."""
+        return weight.new_zeros(self.chains, len(weight))
 
     def fit(
         self, start: RBM, rows: Rows, epochs: int, seed: int, describe: Callable[[RBM, Epoch, float], str] | None
@@ -83,29 +99,6 @@ class RBMLearner:
         Trainer(workload, make_backend(self.workers.comm), callbacks=printer).train()
         return workload.rbm.cpu(), _get_chain_states(workload.objective, workload.rbm)[: self.chains]
 
-    def step(
-        self, rbm: RBM, batch: Batch, states: Tensor, velocity: Tensor | None, seed: int
-    ) -> tuple[Tensor, Tensor | None]:
-        """Update `rbm` in place on one batch, and return the new Gibbs chain states and momentum buffer.
-
-        `states` holds the hidden states of the persistent chains, and `velocity` the previous momentum buffer.
-        """
-        device = self.numerics.device
-        with resolve_matmul(self.numerics, rbm, len(batch), len(batch)).activate():
-            objective = self.make_objective(rbm.to(device))
-        objective.start_epoch(derive_seed(derive_seed(seed, 0), 0))  # Use the same seed as the first epoch of `fit`.
-        for chains in objective.state().values():
-            chains.copy_(states)
-        optimizer = self.rule.build(objective.weights)
-        optimizer.restore({} if velocity is None else {"momentum_buffer": velocity})
-        with self.numerics.activate(), using_threads(self.workers.choose_threads(rbm, len(batch))):
-            objective.descend(batch_to_device(batch, device), optimizer)
-        if not objective.is_finite():
-            raise DivergedError("Training diverged: the weights became infinite or NaN. Lower the learning rate.")
-        velocity = optimizer.state().get("momentum_buffer") if self.rule.momentum else None
-        rbm.cpu()
-        return _get_chain_states(objective, rbm), None if velocity is None else velocity.cpu()
-
     def make_objective(self, rbm: RBM) -> Objective:
         """Return the contrastive divergence objective of `rbm`."""
         persistent = self.chains > 0
@@ -120,6 +113,53 @@ class RBMLearner:
             weight_cost=self.weight_cost,
             precision=self.numerics.precision,
         )
+
+
+class RBMStepper:
+    """An RBM with its objective and optimizer, which `partial_fit` keeps from one update to the next.
+
+    Args:
+        learner: The settings.
+        rbm: An RBM of the right size and dtype, whose weights each step overwrites.
+    """
+
+    def __init__(self, learner: RBMLearner, rbm: RBM) -> None:
+        self.learner, self._rbm = learner, rbm.to(learner.numerics.device)
+        self._parameters = list(self._rbm.parameters())
+        self._updates: dict[int, tuple[Objective, FlatOptimizer]] = {}  # by batch size, which decides the buffers
+
+    def step(self, state: RBMState, batch: Batch, seed: int) -> RBMState:
+        """Return the state after one update on `batch`. It shares no memory with `state` or with later results."""
+        learner, (objective, optimizer) = self.learner, self._prepare_update(len(batch))
+        for parameter, values in zip(self._parameters, state.parameters, strict=True):
+            parameter.copy_(values)
+        objective.start_epoch(derive_seed(derive_seed(seed, 0), 0))  # Use the same seed as the first epoch of `fit`.
+        for chains in objective.state().values():
+            chains.copy_(state.chains)
+        sgd = optimizer.momentum
+        assert sgd is not None
+        if state.velocity is None:
+            sgd.velocity.zero_()
+        else:
+            sgd.velocity.copy_(state.velocity)
+        with learner.numerics.activate(), using_threads(learner.workers.choose_threads(self._rbm, len(batch))):
+            objective.descend(batch_to_device(batch, learner.numerics.device), optimizer)
+        if not objective.is_finite():
+            raise DivergedError("Training diverged: the weights became infinite or NaN. Lower the learning rate.")
+        return RBMState(
+            [parameter.to("cpu", copy=True) for parameter in self._parameters],
+            _get_chain_states(objective, self._rbm),
+            sgd.velocity.to("cpu", copy=True) if learner.rule.momentum else None,
+        )
+
+    def _prepare_update(self, rows: int) -> tuple[Objective, FlatOptimizer]:
+        if rows not in self._updates:
+            if len(self._updates) >= _MAX_BATCH_SIZES:
+                self._updates.clear()
+            with resolve_matmul(self.learner.numerics, self._rbm, rows, rows).activate():
+                objective = self.learner.make_objective(self._rbm)
+            self._updates[rows] = objective, self.learner.rule.build(objective.weights)
+        return self._updates[rows]
 
 
 class _RBMWorkload(EstimatorWorkload):
@@ -164,4 +204,4 @@ def _get_chain_states(objective: Objective, rbm: RBM) -> Tensor:
 
     The tensor has no rows if there are no persistent chains.
     """
-    return objective.state().get("chains", torch.empty(0, rbm.hidden)).to("cpu", rbm.weight.dtype)
+    return objective.state().get("chains", torch.empty(0, rbm.hidden)).to("cpu", rbm.weight.dtype, copy=True)

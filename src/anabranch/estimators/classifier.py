@@ -19,7 +19,7 @@ from anabranch.estimators.parameters import (
     get_rate_parameter_name,
     sklearn_error_handling,
 )
-from anabranch.estimators.workers import Workers, open_workers
+from anabranch.estimators.workers import Workers
 from anabranch.kernels import Array
 from anabranch.objectives import Outputs
 from anabranch.objectives.evaluation.classification import GuessingCheck, compute_guessing_loss
@@ -34,6 +34,8 @@ def validate_class_targets(y: Any) -> Array:
     """Validate `y`, and return it as a vector of class labels or as a multilabel indicator matrix."""
     y = y.toarray() if issparse(y) else y
     check_classification_targets(y)
+    if y.ndim == 1:
+        return np.asarray(y)
     if type_of_target(y) == "multilabel-indicator":
         return np.asarray(y != 0, dtype=np.int64)
     if y.ndim == 2 and y.shape[1] > 1:
@@ -72,9 +74,8 @@ def encode_labels(y: Array, classes: Array) -> Tensor:
     """Encode `y` as a vector of int64 class indices, or as a float32 multilabel matrix of shape [n, labels]."""
     if y.ndim > 1:
         return torch.from_numpy(y.astype(np.float32))
-    unknown = np.setdiff1d(y, classes)
-    if unknown.size:
-        raise UsageError(f"y contains the label {unknown.tolist()[0]!r}, which is not in classes {classes.tolist()}.")
+    if unknown := set(y.tolist()).difference(classes.tolist()):
+        raise UsageError(f"y contains the label {min(unknown)!r}, which is not in classes {classes.tolist()}.")
     return torch.from_numpy(np.searchsorted(classes, y))
 
 
@@ -103,7 +104,10 @@ class NetworkClassifier(ClassifierMixin, NetworkEstimator):
             ValueError: A parameter or the data is invalid, `y` contains an unknown label, or training diverged.
         """
         first = not hasattr(self, "coefs_")
-        with sklearn_error_handling(self, *self._RATES, get_rate_parameter_name(self)), open_workers(self) as workers:
+        with (
+            sklearn_error_handling(self, *self._RATES, get_rate_parameter_name(self)),
+            self._open_epoch_workers() as workers,
+        ):
             if self.class_weight == "balanced":
                 raise UsageError(
                     "class_weight='balanced' is not supported by partial_fit, which sees only part of the data. Pass "
@@ -142,6 +146,8 @@ class NetworkClassifier(ClassifierMixin, NetworkEstimator):
 
     def _validate_inputs(self, X: Matrix, y: Any, *, reset: bool) -> Any:
         x, targets = super()._validate_inputs(X, y, reset=reset)
+        if not reset and targets is y and y.ndim == 1 and y.dtype.kind in "biuU":  # `encode_labels` checks the rest.
+            return x, y
         return x, validate_class_targets(targets)
 
     def _encode_targets(self, y: Any, workers: Workers, *, warm: bool) -> Tensor:

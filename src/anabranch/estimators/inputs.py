@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import torch
 from scipy.sparse import issparse
+from sklearn.utils.validation import validate_data
 from torch import Tensor, nn
 
 from anabranch.data import Examples
@@ -25,6 +26,7 @@ Matrix = Any
 """Input of shape [n, features]: an array, a list of lists, a DataFrame or a sparse matrix."""
 
 CHUNK = 4096  # Maximum number of rows per forward pass.
+_MAX_QUICK_VALUES = 1 << 20  # scikit-learn checks a larger array without a temporary.
 
 Weights = tuple[list[Array], list[Array]]
 """The weights and the biases of each layer. Fully connected weights have shape [in_features, out_features]."""
@@ -48,13 +50,13 @@ class SparseRows:
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
         """Return the rows at the positions in `index` as a dense batch."""
         y = None if self.labels is None else self.labels.index_select(0, index)
-        return Batch(_to_dense(self.matrix[index.numpy()], dtype), y.to(dtype) if y is not None and y.dim() > 1 else y)
+        return Batch(to_dense(self.matrix[index.numpy()], dtype), y.to(dtype) if y is not None and y.dim() > 1 else y)
 
     def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
         """Yield all rows in order, in dense batches of at most `size`."""
         for start in range(0, len(self), size):
             y = None if self.labels is None else self.labels[start : start + size]
-            yield Batch(_to_dense(self.matrix[start : start + size], dtype), y)
+            yield Batch(to_dense(self.matrix[start : start + size], dtype), y)
 
 
 LabeledRows = SparseRows | Examples
@@ -63,6 +65,26 @@ LabeledRows = SparseRows | Examples
 def wrap_rows(x: Any, labels: Tensor | None = None) -> LabeledRows:
     """Wrap a validated feature matrix (dense or CSR) and its optional labels as training examples."""
     return SparseRows(x, labels) if issparse(x) else Examples(as_tensor(x), labels)
+
+
+def convert_if_valid(estimator: Any, X: Matrix, dtypes: Sequence[Any]) -> Array | None:
+    """Return X in one of the `dtypes`, if it is a finite array of floats with the fitted features, and otherwise None.
+
+    For a small batch, scikit-learn's `validate_data` takes longer than the model, so only other input is left to it.
+    """
+    if type(X) is not np.ndarray or X.dtype not in (np.float64, np.float32) or hasattr(estimator, "feature_names_in_"):
+        return None
+    if X.shape[1:] != (getattr(estimator, "n_features_in_", None),) or not 0 < X.size <= _MAX_QUICK_VALUES:
+        return None
+    with np.errstate(over="ignore"):
+        x = X if X.dtype in dtypes else X.astype(dtypes[0])
+    return x if np.isfinite(x).all() else None
+
+
+def validate_features(estimator: Any, X: Matrix, dtypes: Sequence[Any], *, reset: bool = False) -> Any:
+    """Validate X with scikit-learn's rules, and return it as an array or a CSR matrix in one of the `dtypes`."""
+    x = None if reset else convert_if_valid(estimator, X, dtypes)
+    return validate_data(estimator, X, accept_sparse="csr", dtype=dtypes, reset=reset) if x is None else x
 
 
 def warn_if_unscaled(
@@ -82,8 +104,9 @@ def as_tensor(array: Array) -> Tensor:
     return torch.from_numpy(np.require(array, requirements=["C", "W"]))
 
 
-def _to_dense(rows: Any, dtype: torch.dtype) -> Tensor:
-    return torch.from_numpy(rows.toarray()).to(dtype)
+def to_dense(rows: Any, dtype: torch.dtype) -> Tensor:
+    """Return the `rows` of an array or a sparse matrix as a tensor, which may share their memory."""
+    return as_tensor(rows.toarray() if issparse(rows) else rows).to(dtype)
 
 
 def extract_weights(network: nn.Module) -> Weights:

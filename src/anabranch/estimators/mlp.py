@@ -42,6 +42,8 @@ _ACTIVATIONS: dict[Activation, Callable[[Tensor], Tensor]] = {
 class LayeredEstimator(NetworkEstimator):
     """The base class of estimators with fully connected hidden layers."""
 
+    _KEEPS_SETUP = True
+
     hidden_layer_sizes: int | Sequence[int]
     dropout: float = 0.0
 

@@ -2,6 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from math import inf
@@ -19,12 +20,15 @@ from anabranch.data.examples import Rows
 from anabranch.data.labels import weight_tensor
 from anabranch.errors import UsageError
 from anabranch.estimators.holdout import BestWeights, EarlyStopping, ValidationSet, split_validation_indices
+from anabranch.estimators.incremental import LoneLearner, NetworkSetup, Recipe, SetupCache
 from anabranch.estimators.inputs import (
     LabeledRows,
     Matrix,
     as_tensor,
     assign_weights,
+    convert_if_valid,
     extract_weights,
+    validate_features,
     warn_if_unscaled,
     wrap_rows,
 )
@@ -36,9 +40,11 @@ from anabranch.estimators.parameters import (
     get_choice_parameter,
     get_float_parameter,
     get_int_parameter,
+    get_learning_rate,
     get_optional_float_parameter,
     get_rate_parameter_name,
     get_schedule,
+    get_solver,
     get_strategy_name,
     random_state_to_seed,
     replace_optimizer_settings,
@@ -67,13 +73,14 @@ from anabranch.training.backend import make_backend
 from anabranch.training.build import build_network
 from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.checkpoint.manager import MemoryCheckpoints
-from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES, warn_of_excess_workers
+from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES, Heuristics, warn_of_excess_workers
 from anabranch.training.config.resolution import resolve_defaults
 from anabranch.training.config.schema import Config, Device, ParallelOptions
 from anabranch.training.device import resolve_device
 from anabranch.training.plans import Phase
 from anabranch.training.supervise import Supervision
 from anabranch.training.trainer import Trainer
+from anabranch.utils.fields import DefaultFloat
 from anabranch.utils.status import printing_status
 from anabranch.utils.torch_modes import with_default_modes
 
@@ -81,6 +88,7 @@ Auto = Literal["auto"]
 ClassWeight = Literal["balanced"] | dict[Any, float] | None
 
 _TOLERANCE, _PATIENCE = 1e-4, 10  # scikit-learn's defaults for tol and n_iter_no_change.
+_SETUPS = SetupCache[NetworkSetup]()
 
 
 class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
@@ -89,6 +97,7 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
     _TASK: str
     _RATES: tuple[str, ...] = ()  # Other learning rate parameters to suggest lowering if training diverges.
     _PHASE: Callable[[Config], Phase[Supervision]]
+    _KEEPS_SETUP = False  # Whether a `LoneLearner` suits the network, which then has no buffers and no augmentation.
 
     activation: str
     solver: str
@@ -228,7 +237,7 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
 
     def _resolve_config(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
         """Return the `Config` for training on the feature matrix `x`, with "auto" options set to concrete values."""
-        offset = float(np.square(np.asarray(x.mean(axis=0), np.float64)).sum()) if x.ndim == 2 else 0.0
+        offset = _measure_offset(x)
         examples, options = workers.count_examples(x.shape[0]), self._make_config(x, schedule, workers)
         options = options.with_options(seed=workers.all_gather_object(options.training.seed)[0])
         config = resolve_defaults(
@@ -253,12 +262,57 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
             x, append_sample_weights(labels, weights)
         )
 
+    def _open_epoch_workers(self) -> AbstractContextManager[Workers]:
+        """Return a context with the workers for `partial_fit`."""
+        setup = _SETUPS.get(self)
+        return nullcontext(setup.workers) if setup else open_workers(self)
+
     def _fit_one_epoch(self, x: Any, labels: Tensor, sample_weight: Any, workers: Workers, *, first: bool) -> Self:
+        """Train for one epoch. The `Trainer` does so unless it has already found a recipe for such data."""
+        weights = self._compute_sample_weights(labels, sample_weight)
+        if not self._KEEPS_SETUP or workers.comm or workers.count > 1 or self.verbose:
+            self._run_trainer_epoch(x, labels, weights, workers, first=first)
+            return self
+        setup, data = _SETUPS.get(self), (x.shape[0], weights is None, self._find_deciding_offset(x))
+        if first or (setup and setup.layout != self._describe_layout()):
+            setup = None
+        if setup and data in setup.recipes and self._going_on:
+            return self._run_lone_epoch(setup, setup.recipes[data], x, labels, weights)
+        recipe = self._run_trainer_epoch(x, labels, weights, workers, first=first)
+        (setup or _SETUPS.put(self, NetworkSetup(workers, self._describe_layout()))).add_recipe(data, recipe)
+        return self
+
+    def _describe_layout(self) -> object:
+        """Return what a recipe takes from the fitted attributes, which the user may have replaced."""
+        arrays = [(array.shape, array.dtype) for array in (*self.coefs_, *self.intercepts_)]
+        return arrays, self._outputs, self._going_on and self._going_on[0]
+
+    def _find_deciding_offset(self, x: Any) -> float:
+        """Return the offset of `x` if it may lower the default learning rate, and otherwise 0."""
+        if not isinstance(get_learning_rate(self), DefaultFloat):
+            return 0.0
+        offset, entry, solver = _measure_offset(x), find("averaging"), get_solver(self)
+        # The margin outlasts the rounding of the rate.
+        rates = {Heuristics(entry, 1, 1, each).choose_learning_rate(solver, 1.0, 0.0) for each in (0.0, 1.1 * offset)}
+        return offset if len(rates) > 1 else 0.0
+
+    def _run_lone_epoch(
+        self, setup: NetworkSetup, recipe: Recipe, x: Any, labels: Tensor, weights: Tensor | None
+    ) -> Self:
+        assert self._going_on
+        (name, (state,)), learner = self._going_on, setup.learner
+        if not (learner and learner.state is state and learner.recipe.needs_same_learner(recipe)):
+            setup.learner = learner = LoneLearner(self._rebuild_network(), recipe, state)
+        _, rows = self._apply_sample_weights(recipe.phase, x, labels, weights, setup.workers)
+        state = learner.train_epoch(rows, recipe.phase.batch, random_state_to_seed(self.random_state), setup.workers)
+        self._going_on, losses = (name, [state]), [*self.loss_curve_, state.errors[-1]]
+        return self._set_fitted_attributes(learner.network, losses, len(losses))
+
+    def _run_trainer_epoch(
+        self, x: Any, labels: Tensor, weights: Tensor | None, workers: Workers, *, first: bool
+    ) -> Recipe:
         workers = workers.bind_data(x, labels, partitioned=self.partitioned)
-        config, weights = (
-            self._resolve_config(x, "constant", workers),
-            self._compute_sample_weights(labels, sample_weight),
-        )
+        config = self._resolve_config(x, "constant", workers)
         phase, rows = self._apply_sample_weights(self._make_phase(config), x, labels, weights, workers)
         setup = f"{type(phase.plan.strategy).__name__}, {self.solver}, {workers.count}" + (
             " processes" if workers.comm else ""
@@ -277,7 +331,8 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
         errors, steps = workers.all_gather_object((leader.errors, leader.steps))[0]
         progress = replace(leader, errors=tuple(errors), steps=steps, tensors={})
         self._going_on = setup, [state or progress for state in saved]
-        return self._set_fitted_attributes(workload.network, losses, len(losses))
+        self._set_fitted_attributes(workload.network, losses, len(losses))
+        return Recipe(phase, workload.numerics)
 
     def _make_workload(
         self,
@@ -371,13 +426,15 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
     @torch.no_grad()
     def _predict_logits(self, X: Matrix) -> Tensor:
         check_is_fitted(self, "coefs_")
-        x = validate_data(self, X, accept_sparse="csr", dtype=[self.coefs_[0].dtype], reset=False)
-        return self._forward(wrap_rows(x))
+        return self._forward(wrap_rows(validate_features(self, X, [self.coefs_[0].dtype])))
 
     def _validate_inputs(self, X: Matrix, y: Any, *, reset: bool) -> Any:
         dtypes = (
             get_accepted_dtypes(get_choice_parameter(self, "dtype", Arithmetic)) if reset else [self.coefs_[0].dtype]
         )
+        x = None if reset else convert_if_valid(self, X, dtypes)
+        if x is not None and _are_plain_targets(y, len(x)):
+            return x, y
         x, targets = validate_data(self, X, y, accept_sparse="csr", dtype=dtypes, reset=reset, multi_output=True)
         if reset:
             self._warn_if_unscaled(x)
@@ -408,3 +465,15 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
         tags = super().__sklearn_tags__()
         tags.input_tags.sparse = True
         return tags
+
+
+def _measure_offset(x: Any) -> float:
+    """Return the squared norm of the mean example."""
+    return float(np.square(np.asarray(x.mean(axis=0), np.float64)).sum()) if x.ndim == 2 else 0.0
+
+
+def _are_plain_targets(y: Any, rows: int) -> bool:
+    """Return whether `y` is a vector of `rows` finite numbers or strings, which needs no further validation."""
+    if type(y) is not np.ndarray or y.shape != (rows,):
+        return False
+    return y.dtype.kind in "biuU" or (y.dtype.kind == "f" and bool(np.isfinite(y).all()))

@@ -90,6 +90,8 @@ def get_accepted_dtypes(arithmetic: Arithmetic) -> list[type]:
 
 def random_state_to_seed(random_state: Any) -> int:
     """Return `random_state` if it is an integer, and otherwise draw a seed from it."""
+    if isinstance(random_state, int) and 0 <= random_state < 2**32:  # Seeding a generator to check it is slow.
+        return int(random_state)
     rng = check_random_state(random_state)
     return int(random_state) if isinstance(random_state, Integral) else draw_seed(rng)
 
@@ -298,6 +300,12 @@ def _get_constructor_defaults(kind: type) -> list[dict[str, Any]]:
     """
     signatures = (inspect.signature(each).parameters for each in kind.__mro__ if each is not object)
     return [{name: parameter.default for name, parameter in parameters.items()} for parameters in signatures]
+
+
+@cache
+def list_parameter_names(kind: type) -> list[str]:
+    """Return the names of the constructor arguments of the class `kind` and of its base classes."""
+    return list({name: None for defaults in _get_constructor_defaults(kind) for name in defaults})
 
 
 def make_training_options(

@@ -8,7 +8,6 @@ from typing import Any, Literal, Self
 
 import numpy as np
 import torch
-from scipy.special import expit
 from sklearn.base import BaseEstimator, ClassNamePrefixFeaturesOutMixin, TransformerMixin
 from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted, validate_data
@@ -16,8 +15,17 @@ from torch import Tensor
 
 from anabranch.comm.launchers import BackendName
 from anabranch.errors import UsageError
-from anabranch.estimators.boltzmann import RBMLearner
-from anabranch.estimators.inputs import CHUNK, Matrix, as_tensor, warn_if_unscaled, wrap_rows
+from anabranch.estimators.boltzmann import RBMLearner, RBMState, RBMStepper
+from anabranch.estimators.incremental import SetupCache
+from anabranch.estimators.inputs import (
+    CHUNK,
+    Matrix,
+    as_tensor,
+    to_dense,
+    validate_features,
+    warn_if_unscaled,
+    wrap_rows,
+)
 from anabranch.estimators.parameters import (
     Arithmetic,
     RandomState,
@@ -38,6 +46,7 @@ from anabranch.estimators.workers import Workers, open_workers
 from anabranch.kernels import Array
 from anabranch.models import DBN, RBM
 from anabranch.models.gibbs import Gibbs, impute_by_gibbs_sampling, sample_tempered_states
+from anabranch.models.rbm import compute_hidden_probabilities
 from anabranch.objectives.evaluation.partition import (
     RUNS,
     STEPS,
@@ -52,12 +61,14 @@ from anabranch.strategies.registry.catalogue import Options
 from anabranch.training.callbacks.base import Epoch
 from anabranch.training.config.schema import BiasStart, Config, Device, TrainingOptions
 from anabranch.training.device import resolve_device, using_device
+from anabranch.types import Batch
 from anabranch.utils.cores import using_threads
 from anabranch.utils.launch_info import SINGLE_PROCESS_BACKENDS
 from anabranch.utils.status import printing_status
 from anabranch.utils.torch_modes import with_default_modes
 
 Algorithm = Literal["pcd", "cd"]
+_STEPPERS = SetupCache[tuple[object, RBMStepper]]()  # each with the layout that it suits
 INITIAL_STD = 0.01  # Standard deviation of the initial weights, as in scikit-learn.
 
 
@@ -197,12 +208,12 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
             learner, epochs = self._make_learner(x.shape[0], x.dtype, workers), get_int_parameter(self, "n_iter", 0)
             rng = check_random_state(workers.sync_seed(self.random_state))
             rbm = self._initialize_rbm(rng, x)
-            states = learner.make_zero_states(rbm)
+            states = learner.make_zero_states(rbm.weight)
             if epochs:
                 describe = partial(self._describe_epoch, x) if self.verbose else None
                 rbm, states = learner.fit(rbm, wrap_rows(x), epochs, draw_seed(rng), describe)
             workers.broadcast([states])
-        return self._set_fitted_attributes(rbm, states, None)
+        return self._set_fitted_attributes(RBMState(list(rbm.parameters()), states))
 
     @with_default_modes
     def partial_fit(self, X: Matrix, y: object = None) -> Self:  # noqa: ARG002
@@ -236,23 +247,35 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
                     "partial_fit does not support centering or parallel tempering. Set centred=False and "
                     "temperatures=1, or call fit() instead."
                 )
-            learner, rng = self._make_learner(x.shape[0], x.dtype, Workers.single()), self._get_rng()
-            rbm = self._initialize_rbm(rng, x) if first else self._build_rbm(x.dtype)
-            states = learner.make_zero_states(rbm) if first else as_tensor(self.h_samples_)
-            if bool(len(states)) != bool(learner.chains):  # `algorithm` has changed since the last call.
-                states = learner.make_zero_states(rbm)
-            velocity = None if first or self._velocity is None else as_tensor(self._velocity)
-            (batch,) = wrap_rows(x).chunks(x.shape[0], rbm.weight.dtype)
-            learner = replace(learner, chains=len(states))
-            states, velocity = learner.step(rbm, batch, states, velocity, draw_seed(rng))
-        return self._set_fitted_attributes(rbm, states, velocity)
+            stepper, state = self._prepare_step(x, first=first)
+            batch = Batch(to_dense(x, state.parameters[0].dtype))
+            return self._set_fitted_attributes(stepper.step(state, batch, draw_seed(self._get_rng())))
 
+    def _prepare_step(self, x: Any, *, first: bool) -> tuple[RBMStepper, RBMState]:
+        """Return the stepper for an update on `x`, and the state from which that update starts."""
+        layout, stepper = _STEPPERS.get(self) or (None, None)
+        if first:
+            learner = self._make_learner(x.shape[0], x.dtype, Workers.single())
+            rbm = self._initialize_rbm(self._get_rng(), x)
+            state = RBMState(list(rbm.parameters()), learner.make_zero_states(rbm.weight))
+        else:
+            velocity = None if self._velocity is None else as_tensor(self._velocity)
+            state = RBMState(self._get_parameters(x.dtype), as_tensor(self.h_samples_), velocity)
+            if stepper and layout == _describe_layout(state):
+                return stepper, state
+            learner = self._make_learner(x.shape[0], x.dtype, Workers.single())
+        if bool(len(state.chains)) != bool(learner.chains):  # `algorithm` has changed since the last call.
+            state = state._replace(chains=learner.make_zero_states(state.parameters[0]))
+        stepper = RBMStepper(replace(learner, chains=len(state.chains)), RBM.from_parameters(*state.parameters))
+        _STEPPERS.put(self, (_describe_layout(state), stepper))
+        return stepper, state
+
+    @with_default_modes
     def transform(self, X: Matrix) -> Array:
         """Return the hidden activation probabilities P(h = 1 | v) for the rows of X, of shape [n, n_components]."""
         x = self._validate_for_inference(X)
-        logits = x @ self.components_.T  # For a few rows, building the module would take most of the time.
-        logits += self.intercept_hidden_
-        return np.asarray(expit(logits, out=logits))
+        weight, _, bias = self._get_parameters(x.dtype)  # For a few rows, building the RBM would take most of the time.
+        return _apply_in_chunks(lambda v: compute_hidden_probabilities(v, weight, bias), x)
 
     @with_default_modes
     def reconstruct(self, X: Matrix) -> Array:
@@ -362,7 +385,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
         estimator = cls(rbm.hidden, learning_rate=learning_rate)
         estimator.n_features_in_ = rbm.visible
         states = torch.zeros(estimator.batch_size, rbm.hidden, dtype=rbm.weight.dtype)
-        return estimator._set_fitted_attributes(rbm, states, None)
+        return estimator._set_fitted_attributes(RBMState(list(rbm.parameters()), states))
 
     def _compute_pseudo_likelihood(self, rbm: RBM, x: Any) -> Array:
         units = torch.from_numpy(check_random_state(self.random_state).randint(0, x.shape[1], x.shape[0]))
@@ -429,16 +452,20 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
             init_biases_from_mean(rbm, as_tensor(np.asarray(x.mean(0), x.dtype).ravel()), centred=bool(self.centred))
         return rbm
 
-    def _set_fitted_attributes(self, rbm: RBM, states: Tensor, velocity: Tensor | None) -> Self:
-        self.components_, self.intercept_visible_, self.intercept_hidden_ = (p.cpu().numpy() for p in rbm.parameters())
-        self.h_samples_ = states.numpy()
-        self._velocity = None if velocity is None else velocity.numpy()
+    def _set_fitted_attributes(self, state: RBMState) -> Self:
+        self.components_, self.intercept_visible_, self.intercept_hidden_ = (p.cpu().numpy() for p in state.parameters)
+        self.h_samples_ = state.chains.numpy()
+        self._velocity = None if state.velocity is None else state.velocity.numpy()
         return self
+
+    def _get_parameters(self, dtype: np.dtype[Any]) -> list[Tensor]:
+        """Return the fitted weights, visible biases and hidden biases as tensors, which may share their memory."""
+        arrays = (self.components_, self.intercept_visible_, self.intercept_hidden_)
+        return [as_tensor(np.asarray(array, dtype)) for array in arrays]
 
     def _build_rbm(self, dtype: np.dtype[Any]) -> RBM:
         """Build an `RBM` module from the fitted attributes."""
-        arrays = (self.components_, self.intercept_visible_, self.intercept_hidden_)
-        return RBM.from_parameters(*(as_tensor(np.asarray(array, dtype)) for array in arrays))
+        return RBM.from_parameters(*self._get_parameters(dtype))
 
     def _validate_for_inference(self, X: Matrix) -> Any:
         """Validate X for inference, and upcast it if the fitted weights have a higher precision."""
@@ -447,7 +474,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
         return x.astype(np.result_type(x.dtype, self.components_.dtype), copy=False)
 
     def _validate_inputs(self, X: Matrix, dtypes: list[Any], *, reset: bool) -> Any:
-        x = validate_data(self, X, accept_sparse="csr", dtype=dtypes, reset=reset)
+        x = validate_features(self, X, dtypes, reset=reset)
         if reset:
             warn_if_unscaled(x, binary=True)
         return x
@@ -468,10 +495,16 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
         return tags
 
 
+def _describe_layout(state: RBMState) -> object:
+    """Return what a stepper takes from the fitted attributes, which the user may have replaced."""
+    return [tensor.shape for tensor in (*state.parameters, state.chains)], state.parameters[0].dtype
+
+
 @torch.no_grad()
 def _apply_in_chunks(function: Callable[[Tensor], Tensor], x: Any) -> Array:
     """Apply `function` to the rows of `x` in chunks, and concatenate the results."""
-    return torch.cat([function(batch.x) for batch in wrap_rows(x).chunks(CHUNK, _to_torch_dtype(x.dtype))]).numpy()
+    chunks = (to_dense(x[start : start + CHUNK], _to_torch_dtype(x.dtype)) for start in range(0, x.shape[0], CHUNK))
+    return torch.cat(list(map(function, chunks))).numpy()
 
 
 def _sample_bernoulli(probability: Array, rng: np.random.RandomState) -> Array:

@@ -15,7 +15,7 @@ from anabranch.estimators.parameters import (
     get_rate_parameter_name,
     sklearn_error_handling,
 )
-from anabranch.estimators.workers import Workers, open_workers
+from anabranch.estimators.workers import Workers
 from anabranch.kernels import Array
 from anabranch.utils.torch_modes import with_default_modes
 
@@ -128,7 +128,7 @@ class MLPRegressor(RegressorMixin, BaseMLP):
             ValueError: A parameter or the data is invalid, or training diverged.
         """
         first = not hasattr(self, "coefs_")
-        with sklearn_error_handling(self, get_rate_parameter_name(self)), open_workers(self) as workers:
+        with sklearn_error_handling(self, get_rate_parameter_name(self)), self._open_epoch_workers() as workers:
             x, y = self._validate_inputs(X, y, reset=first)
             return self._fit_one_epoch(
                 x, self._encode_targets(y, workers, warm=not first), sample_weight, workers, first=first

@@ -287,8 +287,7 @@ class RBM(nn.Module):
             v: Visible states [batch, visible].
             shift: Extra input [batch, hidden] that is added to the hidden biases, for example from clamped label units.
         """
-        activation = F.linear(v, self.weight, self.hidden_bias)
-        return torch.sigmoid(activation if shift is None else activation + shift)
+        return compute_hidden_probabilities(v, self.weight, self.hidden_bias, shift)
 
     def visible_mean(self, h: Tensor) -> Tensor:
         """Return the expected visible values E[v | h], of shape [batch, visible], for the hidden states `h`.
@@ -361,6 +360,12 @@ class RBM(nn.Module):
         if self.units == "bernoulli":
             return v.bernoulli_(0.5, generator=generator)
         return self.sample_from_field(v.zero_(), generator)
+
+
+def compute_hidden_probabilities(v: Tensor, weight: Tensor, bias: Tensor, shift: Tensor | None = None) -> Tensor:
+    """Return the result of `RBM.forward` for the given `weight` [hidden, visible] and hidden `bias`."""
+    activation = F.linear(v, weight, bias)
+    return torch.sigmoid(activation if shift is None else activation + shift)
 
 
 def bernoulli(probability: Tensor, generator: torch.Generator) -> Tensor:

@@ -64,6 +64,8 @@ class BackPropagation(Objective):
         precision: "bf16-mixed" runs the module under autocast.
         seed: Seed of the module's random numbers until the first `start_epoch`.
         forward: Optional faster implementation of the module's forward pass.
+        draws: Whether the module or the loss may draw random numbers. If not, the RNGs are not swapped, which takes
+            a fifth of a small network's step.
 
     Example:
         >>> import torch
@@ -88,8 +90,9 @@ class BackPropagation(Objective):
         precision: Precision = "float32",
         seed: int = 0,
         forward: Callable[[Tensor], Tensor] | None = None,
+        draws: bool = True,
     ) -> None:
-        self._forward_pass = forward
+        self._forward_pass, self._draws = forward, draws
         self._module, self._loss, self._precision = module, loss, precision
         self._flat = FlatParameters(trained_parameters(module))
         self._weights, self._parameters = self._flat.weights, self._flat.parameters
@@ -312,10 +315,14 @@ class BackPropagation(Objective):
             parameter.grad = None  # Otherwise autograd would add to the previous gradient.
         device = "cpu" if self.weights.is_meta else self.weights.device.type
         packing = packing_weights(self._recurrent) if self._recurrent else nullcontext()
-        with torch.enable_grad(), self._noise.activate(), packing:
-            with torch.autocast(device, torch.bfloat16, self._precision == "bf16-mixed", self._caches_casts):
+        is_mixed = self._precision == "bf16-mixed"
+        sets_autocast = is_mixed or torch.is_autocast_enabled(device) or self._draws
+        with torch.enable_grad(), self._noise.activate() if self._draws else nullcontext(), packing:
+            with (
+                torch.autocast(device, torch.bfloat16, is_mixed, self._caches_casts) if sets_autocast else nullcontext()
+            ):
                 output = outputs()
-            if self._precision == "bf16-mixed":
+            if is_mixed:
                 output = tree_map_only(Tensor, _to_float32, output)
             value = cost(output)
             torch.autograd.backward(value)

@@ -1,5 +1,6 @@
 """The `Objective` protocol, through which strategies access a model: flat weights and the gradient on a batch."""
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, Protocol, cast
 
@@ -99,7 +100,10 @@ def loss_to_scalar(loss: Tensor) -> float:
 def is_all_finite(x: Tensor) -> bool:
     """Return whether `x` holds no infinity or NaN, without the temporaries of its size that `isfinite` allocates."""
     if x.is_floating_point() and x.numel():
-        x = torch.stack(torch.aminmax(x.detach()))  # NaN propagates to both
+        extremes = torch.aminmax(x.detach())  # NaN propagates to both
+        if x.is_cpu:  # Elsewhere, each value that is read waits for the device.
+            return all(math.isfinite(value.item()) for value in extremes)
+        x = torch.stack(extremes)
     return bool(x.isfinite().all())
 
 

@@ -195,10 +195,18 @@ def back_propagation(
         objective = FusedBackPropagation(network, precision=precision, seed=seed)
     else:
         forward = build_fast_forward(network, precision)
-        objective = BackPropagation(network, loss=loss_fn, precision=precision, seed=seed, forward=forward)
+        draws = freezable or _may_draw(network, loss)
+        objective = BackPropagation(network, loss=loss_fn, precision=precision, seed=seed, forward=forward, draws=draws)
     if freezable and isinstance(objective, FusedBackPropagation):
         objective = FusedUntilFrozen(objective, BackPropagation(network, precision=precision, seed=seed), network)
     return Penalised(objective, network, penalty) if penalty else objective
+
+
+def _may_draw(network: nn.Module, loss: Loss | None) -> bool:
+    """Return whether a step may draw random numbers. An MLP without dropout does not, under a built-in loss."""
+    if loss is not None and getattr(loss, "func", None) is not weighted_loss:
+        return True
+    return find_fused_activation(network) is None or any(isinstance(layer, nn.Dropout) for layer in network.modules())
 
 
 def _should_fuse(network: nn.Module) -> bool:
