@@ -129,3 +129,11 @@ def test_benchmark_of_unequal_sites_reports_the_rate_and_the_loss() -> None:
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
     assert all(text in done.stdout for text in ("of the sum of both", "excess loss"))
+
+
+def test_features_benchmark_times_calls_and_commands_beside_their_alternatives(tmp_path: Path) -> None:
+    rows = run("speed/features", tmp_path, "--only", "^(?!anabranch)", "anabranch predict")["features"]
+    assert {"load images", "anabranch predict"} <= {row["feature"] for row in rows}
+    for row in rows:
+        assert row["seconds"] > 0
+        assert (row["ratio"] is None) == (row["alternative"] is None)

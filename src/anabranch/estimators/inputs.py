@@ -101,7 +101,8 @@ def warn_if_unscaled(
 
 def as_tensor(array: Array) -> Tensor:
     """Return a tensor that shares memory with `array`, or a copy if the array is not contiguous and writable."""
-    return torch.from_numpy(np.require(array, requirements=["C", "W"]))
+    is_usable = type(array) is np.ndarray and array.flags.carray  # `require` takes longer than a small layer.
+    return torch.from_numpy(array if is_usable else np.require(array, requirements=["C", "W"]))
 
 
 def to_dense(rows: Any, dtype: torch.dtype) -> Tensor:

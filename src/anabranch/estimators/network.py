@@ -425,7 +425,8 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
 
     @torch.no_grad()
     def _predict_logits(self, X: Matrix) -> Tensor:
-        check_is_fitted(self, "coefs_")
+        if not hasattr(self, "coefs_"):  # The check itself is slow, because it builds the estimator's tags.
+            check_is_fitted(self, "coefs_")
         return self._forward(wrap_rows(validate_features(self, X, [self.coefs_[0].dtype])))
 
     def _validate_inputs(self, X: Matrix, y: Any, *, reset: bool) -> Any:

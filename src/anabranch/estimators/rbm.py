@@ -469,7 +469,8 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
 
     def _validate_for_inference(self, X: Matrix) -> Any:
         """Validate X for inference, and upcast it if the fitted weights have a higher precision."""
-        check_is_fitted(self, "components_")
+        if not hasattr(self, "components_"):  # The check itself is slow, because it builds the estimator's tags.
+            check_is_fitted(self, "components_")
         x = self._validate_inputs(X, [np.float64, np.float32], reset=False)
         return x.astype(np.result_type(x.dtype, self.components_.dtype), copy=False)
 
@@ -504,7 +505,8 @@ def _describe_layout(state: RBMState) -> object:
 def _apply_in_chunks(function: Callable[[Tensor], Tensor], x: Any) -> Array:
     """Apply `function` to the rows of `x` in chunks, and concatenate the results."""
     chunks = (to_dense(x[start : start + CHUNK], _to_torch_dtype(x.dtype)) for start in range(0, x.shape[0], CHUNK))
-    return torch.cat(list(map(function, chunks))).numpy()
+    results = list(map(function, chunks))
+    return (torch.cat(results) if len(results) > 1 else results[0]).numpy()
 
 
 def _sample_bernoulli(probability: Array, rng: np.random.RandomState) -> Array:
