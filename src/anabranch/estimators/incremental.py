@@ -47,8 +47,9 @@ class SetupCache[Setup]:
 
 
 def _describe_parameters(estimator: object) -> str:
+    kind: Any = type(estimator)
     # Unlike a comparison of values, the text also shows a list that was edited in place, and 1 that became 1.0.
-    return repr([getattr(estimator, name, None) for name in list_parameter_names(type(estimator))])
+    return repr([getattr(estimator, name, None) for name in list_parameter_names(kind)])
 
 
 @dataclass(frozen=True)
