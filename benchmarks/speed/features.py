@@ -302,7 +302,7 @@ def list_commands() -> Iterator[Feature]:
     yield describe("train", "{table} --target label --epochs 1 --out run", torch_only, 20_000, "rows")
     yield describe("predict", "{run} {table} --out labels.csv", torch_only, 20_000, "rows")
     yield describe("evaluate", "{run} --data {table}", torch_only, 20_000, "rows")
-    yield describe("export", "{run} --out model.pt2", torch_only)
+    yield describe("export", "{run} --out model.safetensors", torch_only)
     yield describe("export --format onnx", "{run} --out model.onnx", torch_only)
     yield describe("report", "{run} --out report.html")
     yield describe("runs", "{run}/..")
