@@ -81,6 +81,11 @@ def test_save_and_load_restore_all_attributes(make_estimator: Callable[[], Any],
     assert [path.name for path in tmp_path.iterdir()] == ["kept"]
 
 
+def test_class_weights_keep_their_labels(tmp_path: Path) -> None:
+    MLPClassifier(class_weight={0: 2, np.int64(1): 0.5}).save(tmp_path / "saved")
+    assert MLPClassifier.load(tmp_path / "saved").class_weight == {0: 2, 1: 0.5}
+
+
 def test_loaded_classifier_gives_bitwise_identical_predictions(tmp_path: Path) -> None:
     for classifier in (clone(MLP), clone(DBN)):
         loaded = save_and_load(classifier.fit(CLOUDS, NAMES), tmp_path / "kept")

@@ -63,6 +63,8 @@ class Packer:
                 return [self.pack(item, f"{name}.{number}") for number, item in enumerate(value)]
             case tuple():
                 return self._tag("tuple", self.pack(list(value), name))
+            case dict() if not all(type(key) is str for key in value):  # such as the labels of `class_weight`
+                return self._tag("pairs", self.pack([list(pair) for pair in value.items()], name))
             case dict():
                 return self._pack_fields(value, "dict", name)
             case np.random.RandomState():
@@ -125,6 +127,8 @@ def unpack(packed: Json, tensors: Mapping[str, Tensor]) -> Any:
             return tuple(unpack(payload, tensors))
         case "dict":
             return {key: unpack(item, tensors) for key, item in payload.items()}
+        case "pairs":
+            return dict(unpack(payload, tensors))
         case "random state":
             rng = np.random.RandomState()
             rng.set_state(unpack(payload, tensors))
