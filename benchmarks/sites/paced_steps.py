@@ -1,6 +1,6 @@
 """Measure the steps of a paced fine-tuning of a GPU's size on several sites, beside DDP with and without bfloat16.
 
-    python benchmarks/sites/paced_steps.py --rig --out FOLDER    # as root; half an hour; continues if it is stopped
+    python benchmarks/sites/paced_steps.py --rig --out FOLDER    # as root; over an hour; continues if it is stopped
     python benchmarks/sites/paced_steps.py --rig --rows gigabit --repeats 1 --no-ddp
     python benchmarks/sites/paced_steps.py --rows gigabit --scale 0.05    # on loopback, with a smaller job
     python benchmarks/sites/paced_steps.py --checks    # what `anabranch check` predicts, and how long `host`'s takes
@@ -55,6 +55,8 @@ class Row(NamedTuple):
 
 ROWS = {
     "uncompressed": Row("40M weights, 4 s, in float32", strategy=""),
+    "uncompressed-300": Row("40M weights, 4 s, in float32", mbit=300, strategy="", has_ddp=False),
+    "uncompressed-20": Row("40M weights, 4 s, in float32", mbit=20, strategy="", has_ddp=False),
     "half": Row("40M weights, 4 s, in half precision", Job(is_half=True), strategy=""),
     "half-auto": Row("the same with `auto`", Job(is_half=True), has_ddp=False),
     "gigabit": Row("40M weights, 4 s"),
@@ -81,7 +83,8 @@ class Measured(NamedTuple):
 
 
 _DDP = ("DDP", "DDP in bfloat16")
-_CHARTED = ("20", "300", "gigabit")
+_CHARTED = {"20": "uncompressed-20", "300": "uncompressed-300", "gigabit": "uncompressed"}
+"""For each link of the chart, the row with `auto` and DDP, and the row with the default."""
 
 
 def start_job(hosts: Hosts, job: Job, row: Row | None) -> list[int]:
@@ -148,22 +151,30 @@ def format_row(row: Row, measured: Measured, has_rig: bool) -> str:
     return f"| {' | '.join(cells)} |"
 
 
-def draw(rows: list[tuple[Row, Measured]], path: Path) -> None:
-    """Draw the speed-ups of one job on several links."""
-    speedups = {"Anabranch with auto": [statistics.median(measured.ratios) for _, measured in rows]}
-    speedups |= {title: [measured.ddp[title] for _, measured in rows] for title in reversed(_DDP)}
-    with styled_figure(6.4, 2.7) as figure:
+def draw(measured: dict[str, Measured], path: Path) -> None:
+    """Draw the speed-ups of one job on several links. The default may lack some of them."""
+    medians = {name: statistics.median(each.ratios) for name, each in measured.items()}
+    speedups = {
+        "default: the result of one machine": [medians.get(name) for name in _CHARTED.values()],
+        "--strategy auto: a close result": [medians[name] for name in _CHARTED],
+    }
+    speedups |= {title: [measured[name].ddp[title] for name in _CHARTED] for title in _DDP}
+    colors = (BLUE, "#9CCBEA", REFERENCE_COLOR, "#BBBBBB")
+    with styled_figure(6.4, 3) as figure:
         axes = figure.subplots()
-        for index, (title, color) in enumerate(zip(speedups, (BLUE, REFERENCE_COLOR, "#BBBBBB"), strict=True)):
-            places = [number + 0.27 * (index - 1) for number in range(len(rows))]
-            bars = axes.bar(places, speedups[title], 0.25, color=color, label=title)
-            axes.bar_label(bars, fmt="%.2f", padding=2)
-        axes.axhline(1, color="black", linewidth=0.8, linestyle=":", zorder=0, label="one machine")
-        axes.set_xticks(
-            range(len(rows)), [f"{row.mbit:,.0f} Mbit/s\n(ours: {measured.choices})" for row, measured in rows]
-        )
+        for index, ((title, values), color) in enumerate(zip(speedups.items(), colors, strict=True)):
+            places = [number + 0.21 * (index - 1.5) for number in range(len(values))]
+            axes.bar(places, [value or 0 for value in values], 0.19, color=color, label=title)
+            for place, value in zip(places, values, strict=True):
+                if value is None:
+                    axes.text(place, 0.04, "not measured", ha="center", rotation=90, color=BLUE, fontsize="small")
+                else:
+                    axes.text(place, value + 0.04, f"{value:.2f}", ha="center")
+        axes.axhline(1, color="black", linewidth=0.8, linestyle=":", zorder=0)
+        labels = [f"{ROWS[name].mbit:,.0f} Mbit/s\n(auto: {measured[name].choices})" for name in _CHARTED]
+        axes.set_xticks(range(len(labels)), labels)
         axes.set(ylabel="speed-up of two machines", ylim=(0, 2.15), yticks=[0, 1, 2])
-        figure.legend(loc="outside upper center", ncols=4)
+        figure.legend(loc="outside upper center", ncols=2)
         figure.savefig(path, dpi=120)
 
 
@@ -218,7 +229,7 @@ def main() -> None:
         return
     measured = {name: measure_row(name, options) for name in options.rows}
     if options.rig and options.ddp and measured.keys() >= set(_CHARTED):
-        draw([(ROWS[name], measured[name]) for name in _CHARTED], options.out / "paced.png")
+        draw(measured, options.out / "paced.png")
     lines = [format_row(ROWS[name], each, bool(options.rig)) for name, each in measured.items()]
     print("\n| paced job | Mbit/s | Anabranch (range) | choice | DDP | DDP in bfloat16 |")
     print("|---|---:|---:|---|---:|---:|", *lines, sep="\n")
