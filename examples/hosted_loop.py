@@ -2,6 +2,7 @@
 
 anabranch host --try-sites 2 -- python examples/hosted_loop.py    # both sites on this machine
 anabranch host -- python examples/hosted_loop.py                  # prints a line for the other machine
+python examples/hosted_loop.py                                    # alone, with the same result
 """
 
 import torch
@@ -13,14 +14,14 @@ import anabranch
 
 x, y = map(torch.tensor, load_digits(return_X_y=True))
 x = x.float() / 16
-# The sites of a hosted job have one seed, so they hold out the same images.
+torch.manual_seed(0)
 train, test = random_split(TensorDataset(x, y), [1500, 297])
 loader = DataLoader(train, batch_size=50, shuffle=True)
 model = nn.Sequential(nn.Linear(64, 100), nn.ReLU(), nn.Linear(100, 10))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 
 replica = anabranch.spread(model, optimizer)  # added
-loader = replica.prepare(loader)  # added: this site's share of each batch
+loader = replica.prepare(loader, keep_order=True)  # added: this site's share of each batch
 for _ in range(5):
     for inputs, targets in loader:
         optimizer.zero_grad()

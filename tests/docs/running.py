@@ -5,6 +5,7 @@ import io
 import json
 import linecache
 import os
+import shutil
 import sys
 import tomllib
 import types
@@ -20,7 +21,7 @@ import torch
 from markdown_pages import ROOT, Block, blocks
 from programs import PROGRAMS, run_program
 from shell import Command, NeedsShell, commands
-from stage import HUB_MODEL, Stage, write_hub_model
+from stage import HUB_MODEL, USER_IMAGES, Stage, write_hub_model, write_images
 from warm_python import python
 
 from anabranch.simulation.cluster import load_cluster
@@ -82,6 +83,11 @@ def run_page(page: str, folder: Path) -> Ran:
         running = _PageRunner(page, Stage(folder), patch)
         if any(HUB_MODEL in block.text for block in blocks(page) if block.language not in NO_CODE):
             write_hub_model(running.stage.here / HUB_MODEL)
+        commands_text = " ".join(block.text for block in blocks(page, "sh"))
+        if "examples/" in commands_text:
+            shutil.copytree(ROOT / "examples", running.stage.here / "examples")
+        if f" {USER_IMAGES} " in commands_text and not any(USER_IMAGES in x.text for x in blocks(page, "python")):
+            write_images(running.stage.here / USER_IMAGES)
         for block in blocks(page):
             running.block(block)
     return Ran(running.stage.here, tuple(running.steps))

@@ -15,6 +15,7 @@ import numpy.typing as npt
 import scipy.io
 from cluster_standins import NAMES, REAL_PATH, SCRATCH
 from markdown_pages import ROOT
+from PIL import Image
 from platformdirs import user_cache_path
 from sklearn.datasets import load_digits
 from warm_python import python
@@ -28,6 +29,9 @@ MAPPED_PATHS = ("/scratch", "/shared", "/path/to")
 
 USER_DATA = "mine.npz"
 """Example user data: four 8x8 images."""
+
+USER_IMAGES = "pictures"
+"""Example user data: a folder of images, with a subfolder for each class."""
 
 HUB_MODEL = "distilbert/distilgpt2"
 """The Hugging Face model of the examples. A folder of this name takes precedence over the hub."""
@@ -106,6 +110,14 @@ def write_data(folder: Path) -> None:
     for name, rows in (("train", slice(TRAIN)), ("t10k", slice(TRAIN, None))):
         _write_idx(folder / "mnist" / f"{name}-images-idx3-ubyte.gz", large[rows])
         _write_idx(folder / "mnist" / f"{name}-labels-idx1-ubyte.gz", labels[rows])
+
+
+def write_images(folder: Path) -> None:
+    """Write 200 digits as `CLASS/*.png`."""
+    digits = load_digits()
+    for index, label in enumerate(digits.target[:200]):
+        (folder / str(label)).mkdir(parents=True, exist_ok=True)
+        Image.fromarray((digits.images[index] * (255 / 16)).astype(np.uint8)).save(folder / f"{label}/{index}.png")
 
 
 def write_hub_model(folder: Path) -> None:

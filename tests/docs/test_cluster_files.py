@@ -23,7 +23,7 @@ def cluster_file(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
 
 
 def test_cluster_files_are_found() -> None:
-    assert {"docs/reference/cluster-file.md", "docs/simulation.md"} <= {block.page for block in FILES}
+    assert {"docs/reference/cluster-file.md", "docs/compare.md"} <= {block.page for block in FILES}
 
 
 def test_documented_cluster_file_can_be_planned(cluster_file: Path) -> None:

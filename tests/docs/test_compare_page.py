@@ -1,4 +1,4 @@
-"""docs/compare.md: the comparisons run, and the documented defaults match the command.
+"""docs/compare.md: the comparisons and simulations run, and the documented defaults match the command.
 
 The page takes a minute, because it has four comparisons. With one seed, the last one would not find its ranking.
 """
@@ -7,14 +7,17 @@ import json
 import math
 import re
 import shlex
+from pathlib import Path
 
 from documented_options import parse_command
-from markdown_pages import read
+from markdown_pages import read, texts
 from running import Ran
 
 from anabranch.experiments.comparison.options import CompareArguments
 from anabranch.experiments.comparison.terms import parse_candidates
-from anabranch.training.config.arguments import parse
+from anabranch.simulation.cluster import load_cluster
+from anabranch.simulation.cluster.toml import list_builtin_clusters
+from anabranch.training.config.arguments import SimulateArguments, parse
 
 PAGE = "docs/compare.md"
 
@@ -43,3 +46,21 @@ def test_documented_budget_and_seed_defaults_match_the_command() -> None:
     page = " ".join(read(PAGE).split())
     for option, default in (("--budget", options.budget), ("--seeds", options.seeds)):
         assert re.search(rf"`{option}`[^`]{{0,40}}?([Dd]efault:? {default}\b|\b{default} by default)", page), option
+
+
+def test_simulate_commands_write_sweep_files(ran: Ran) -> None:
+    result = ran.command_results("anabranch", "simulate")
+    assert len(result) >= 5
+    for item in result:
+        options = parse_command(item.command[1:])
+        assert isinstance(options, SimulateArguments)
+        assert options.cluster in (*list_builtin_clusters(), "cluster.toml")
+    assert len(list(ran.folder.rglob("sweep.json"))) == len(result)
+
+
+def test_example_cluster_file_loads(tmp_path: Path) -> None:
+    (text,) = texts(PAGE, "toml")
+    (tmp_path / "cluster.toml").write_text(text)
+    cluster = load_cluster(str(tmp_path / "cluster.toml"))
+    assert (cluster.name, cluster.nodes.count, cluster.failures[0].rank) == ("ours", 16, 7)
+    assert cluster.network.inside == load_cluster("ethernet-25g").network.inside

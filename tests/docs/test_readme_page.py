@@ -16,6 +16,7 @@ from time_limits import scale_timeout
 from torch.utils.data import DataLoader, TensorDataset
 
 PAGE = "README.md"
+LOOP = "python examples/hosted_loop.py"
 
 pytestmark = pytest.mark.core
 
@@ -25,7 +26,7 @@ def test_readme_is_short_and_begins_with_the_install_and_test_commands_and_two_s
     assert len(lines) < 134
     assert re.findall(r"!\[.*\]\((.*)\)", read(PAGE)) == ["docs/site/paced.png"]
     commands, two_sites = blocks(PAGE)[:2]
-    assert two_sites.text.strip() == "anabranch host --try-sites 2 -- anabranch train"
+    assert two_sites.text.splitlines() == [f"anabranch host --try-sites 2 -- {LOOP}", LOOP]
     assert lines.index("```sh") < 15
     assert "docs/index.md" in lines[3]
     assert max(len(line) for block in blocks(PAGE) for line in block.text.splitlines()) <= 80
@@ -63,13 +64,14 @@ def test_changed_loop_keeps_its_epochs_at_two_unequal_sites(tmp_path) -> None:
 
 
 def test_first_command_prints_the_test_error_and_creates_a_run_directory(ran: Ran) -> None:
-    result, _ = ran.command_results("anabranch", "train")
+    result, _, _ = ran.command_results("anabranch", "train")
     assert "test error" in result.output
     assert list(ran.folder.glob("runs/*/model.safetensors"))
 
 
-def test_dbn_trains_on_two_mpi_ranks(ran: Ran) -> None:
-    (path,) = ran.folder.glob("runs/mnist-*/summary.json")
+@pytest.mark.parametrize("data", ["mnist", "pictures"])
+def test_dbn_trains_on_two_mpi_ranks(ran: Ran, data: str) -> None:
+    (path,) = ran.folder.glob(f"runs/{data}-*/summary.json")
     summary = json.loads(path.read_text())
     assert (summary["world"], summary["workers"]) == ("mpi", 2)
 
@@ -80,17 +82,20 @@ def test_shown_output_has_the_words_of_the_source() -> None:
     nodes = (node for path in files for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
     source = " ".join(node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str))
     lines = [line for text in texts(PAGE, "console") for line in text.splitlines()]
-    shown = " ".join(line.removeprefix("anabranch:") for line in lines if not re.search("trl sft|anabranch3", line))
+    shown = " ".join(line.removeprefix("anabranch:") for line in lines if not re.search("trl sft|anabranch4", line))
     values = r"\S*\d\S*|\b(?:host|roughly|saved|Two|compressed|y|files|kB|examples|s|your link)\b|[.,:?]"
     phrases = [" ".join(phrase.split()) for phrase in re.split(values, shown) if len(phrase.split()) > 1]
     assert len(phrases) > 15
     assert [phrase for phrase in phrases if phrase not in source] == []
 
 
-def test_commands_train_one_model_on_two_sites(ran: Ran) -> None:
-    first, second = (ran.folder / "runs" / site for site in ("job-1", "job-1-site2"))
-    assert (first / "model.safetensors").read_bytes() == (second / "model.safetensors").read_bytes()
-    assert json.loads((first / "summary.json").read_text())["test_error"] < 0.5
+def test_two_sites_end_with_the_test_error_of_one_machine(ran: Ran) -> None:
+    (alone,) = ran.command_results("python")
+    together = (ran.folder / ".anabranch/job-1/site2/output.log").read_text()
+    assert "split each batch of 50 examples by their speeds." in " ".join(together.split())
+    own, shared = (float(re.findall(r"test error (\S+)%", output)[0]) for output in (alone.output, together))
+    assert own == shared < 15
+    assert "The result would be the same" in ran.command_results("anabranch", "host")[0].output
 
 
 def test_pinned_packages_install_on_the_oldest_python_that_the_readme_names() -> None:

@@ -1,4 +1,4 @@
-"""docs/reference/spread.md: the sharded loop learns, and the checkpoint example resumes exactly."""
+"""docs/reference/spread-cluster.md: the sharded loop learns, and the checkpoint example resumes exactly."""
 
 import math
 import re
@@ -9,7 +9,7 @@ import torch
 from markdown_pages import texts
 from running import Ran
 
-PAGE = "docs/reference/spread.md"
+PAGE = "docs/reference/spread-cluster.md"
 CHECKPOINTS, _ = texts(PAGE, "python")
 # It has 15 steps, or one and a half rounds.
 EPOCH = """for x in torch.randn(15, 20, 20, generator=torch.Generator().manual_seed(0)):

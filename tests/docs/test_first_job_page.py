@@ -1,13 +1,18 @@
-"""docs/home.md: two sites train one model, and the plan begins with its answer."""
+"""docs/first-job.md: two sites train one model, and the plan begins with its answer."""
 
+import pytest
 from running import Ran
 
-PAGE = "docs/home.md"
+PAGE = "docs/first-job.md"
 
 
-def test_both_sites_end_with_the_model_that_is_sampled(ran: Ran) -> None:
-    first, second = (ran.folder / "runs" / site for site in ("job-1", "job-1-site2"))
+@pytest.mark.parametrize("job", ["job-1", "job-2"])
+def test_both_sites_end_with_the_same_model(ran: Ran, job: str) -> None:
+    first, second = (ran.folder / "runs" / site for site in (job, f"{job}-site2"))
     assert (first / "model.safetensors").read_bytes() == (second / "model.safetensors").read_bytes()
+
+
+def test_sample_continues_the_prompt(ran: Ran) -> None:
     assert "It was" in ran.command_results("anabranch", "sample")[0].output
 
 
