@@ -44,7 +44,9 @@ RULES = (
     ),
     Rule("train", SMALL_DBN, "the preset's full-width layers take seconds per epoch", only="degrazia"),
     Rule("train", SMALL_DBN, "full-width layers take seconds per epoch", only="dbn:784-500-500"),
-    Rule("train", SMALL_CNN, "the full MNIST network takes half a minute per epoch", only="cnn"),
+    Rule(
+        "train", SMALL_CNN, "the full MNIST network takes half a minute per epoch", only="cnn", unless=("digits.npz",)
+    ),
     Rule("train", SMALL_CNN, "tests/cli trains the named networks", only="lenet5"),
     Rule("train", (("--workers", "2"),), "each rank is a process that takes seconds to start", only="mpi"),
     Rule("train", (("--device", "cpu"),), "the tests must run without a GPU", only="cuda"),
