@@ -55,7 +55,7 @@ def test_simulate_commands_write_sweep_files(ran: Ran) -> None:
         options = parse_command(item.command[1:])
         assert isinstance(options, SimulateArguments)
         assert options.cluster in (*list_builtin_clusters(), "cluster.toml")
-    assert len(list(ran.folder.rglob("sweep.json"))) == len(result)
+    assert len(list(ran.folder.glob("runs/*/sweep.json"))) == len(result)
 
 
 def test_example_cluster_file_loads(tmp_path: Path) -> None:
