@@ -65,6 +65,7 @@ ROWS = {
     "300": Row("40M weights, 4 s", mbit=300),
     "20": Row("40M weights, 4 s", mbit=20),
     "short": Row("33M weights in 448 tensors, 1.5 s", Job(33_000_000, 448, 1.5)),
+    "accumulated": Row("21M weights in 448 tensors, 2 s, 8 microbatches", Job(21_000_000, 448, 2.0, 8)),
     "four": Row(
         "four sites, 40M weights, 8 s, `fp4`",
         Job(seconds=8, microbatches=8),
