@@ -12,13 +12,7 @@ from torch import Tensor
 from torch.distributed import ProcessGroup, Work
 
 from anabranch.comm import base, checks
-from anabranch.comm.base import (
-    Communicator,
-    CompletedRequest,
-    Op,
-    Request,
-    Window,
-)
+from anabranch.comm.base import Communicator, CompletedRequest, Op, Request, Window
 from anabranch.comm.nccl import DeviceGroup, DeviceGroups, find_obstacle, start_messages
 from anabranch.comm.reduce import HALF, divide, reduce_in_order
 from anabranch.comm.wrappers import CommunicatorWrapper

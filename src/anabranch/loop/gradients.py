@@ -52,14 +52,14 @@ class FlatGradients:
 
     def gather(self) -> Tensor:
         """Return all gradients as one flat tensor in reused memory, with zeros for the parameters that have none."""
-        gradient = self._allocate()
-        missing = [(p, slot) for p, slot in zip(self._parameters, self._slots, strict=True) if not slot.holds(p.grad)]
-        if not all(slot.is_free() for _, slot in missing):
+        missing = [(p, slot) for p, slot in zip(self._parameters, self._slots, strict=False) if not slot.holds(p.grad)]
+        if self._gradient is None or not all(slot.is_free() for _, slot in missing):
             self.release()
-            return self.gather()
+            self._allocate()
+            missing = list(zip(self._parameters, self._slots, strict=True))
         for parameter, slot in missing:
             copy_gradient(parameter, slot.part)
-        return gradient
+        return self._allocate()
 
     def copy(self) -> Tensor:
         """Return a copy of all gradients as one newly allocated flat tensor."""
