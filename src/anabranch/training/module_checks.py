@@ -9,7 +9,7 @@ from anabranch.models.trial import leaving_no_trace
 from anabranch.training.build import build_for_shapes, building_in_files
 from anabranch.training.checkpoint.weights import StoredWeights, open_weights
 from anabranch.training.initial_weights import is_needed, open_source
-from anabranch.training.module_probe import METADATA_KEY, find_difference
+from anabranch.training.module_probe import METADATA_KEY, find_difference, has_other_buffers
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.notices import hiding_notices, notice
@@ -31,6 +31,8 @@ def check_resumed_module(run: ResolvedRun, folder: RunDirectory) -> None:
         with hiding_notices():
             weights = open_weights(folder, run.config, module)
     except (CheckpointError, UsageError):  # The resume itself deals with damaged files.
+        return
+    if has_other_buffers(module, weights.metadata):  # The resume restores them, so these outputs would prove nothing.
         return
     _check_same(_compare_on_trial(run, module, weights), run.model.name, folder)
 

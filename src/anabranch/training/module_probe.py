@@ -8,6 +8,7 @@ The record is JSON in the metadata of `model.safetensors`, both of the trained m
     outputs    For each of a few batches, the number of the output values and evenly spaced ones among them.
     rounding   The relative error that the device and the precision explain.
     noise      The distance between two passes with other random numbers and other unsaved state.
+    buffers    A checksum of the buffers that the state dict omits, as they were before training.
     stand_in   True in a checkpoint of FSDP. No process has its weights, so the outputs are those of synthetic ones.
 """
 
@@ -38,6 +39,7 @@ from anabranch.objectives.probabilities import to_log_probabilities
 from anabranch.seeding import private_generators
 from anabranch.training.inspection.input_types import check_lookup
 from anabranch.types import Batch
+from anabranch.utils.copy_on_write import read_bytes
 from anabranch.utils.torch_compat import get_buffer_table, is_persistent, tree_leaves
 
 FORMAT = 1
@@ -195,6 +197,7 @@ class ModuleProbe:
         self._inputs = list[_Input]()
         with suppress(RuntimeError, ValueError, IndexError, OverflowError):  # An input may be empty, or not finite.
             self._inputs = _describe_inputs(train, dtype)
+        self._buffers = _hash_unsaved_buffers(module)
         self._unsaved = [
             (table, name, value.detach().to("cpu", copy=True) if isinstance(value, Tensor) else value)
             for table, name, value in _iter_unsaved_state(module)
@@ -224,6 +227,7 @@ class ModuleProbe:
             "outputs": [[each.size, each.values] for each in outputs],
             "rounding": max(each.rounding for each in outputs),
             "noise": noise,
+            "buffers": self._buffers,
         }
 
     def _reset_unsaved_state(self) -> None:
@@ -243,6 +247,21 @@ def _iter_unsaved_state(module: nn.Module) -> Iterator[tuple[dict[str, Any], str
             is_tensor = type(value) is Tensor and is_dense(value) and not value.is_meta
             if is_tensor or isinstance(value, int | float | str | np.number | None):
                 yield table, name, value
+
+
+def _hash_unsaved_buffers(module: nn.Module) -> int:
+    checksum = 0
+    buffers = {id(x) for x in module.buffers()}
+    for _, _, value in _iter_unsaved_state(module):
+        if id(value) in buffers:
+            checksum = zlib.crc32(read_bytes(value).data, checksum)
+    return checksum
+
+
+def has_other_buffers(module: nn.Module, metadata: Mapping[str, str]) -> bool:
+    """Return whether the unsaved buffers of `module`, which may be random, differ from those in the `metadata`."""
+    stored = json.loads(metadata.get(METADATA_KEY, "{}")).get("buffers")
+    return stored is not None and stored != _hash_unsaved_buffers(module)
 
 
 def find_difference(module: nn.Module, metadata: Mapping[str, str], source: Path) -> str:
