@@ -50,6 +50,13 @@ def test_kept_setup_follows_changed_data_parameters_and_attributes(estimator: An
     check_calls(estimator.fit(X, Y))
 
 
+@pytest.mark.parametrize("estimator", ESTIMATORS, ids=lambda estimator: type(estimator).__name__)
+def test_call_continues_from_edited_weights(estimator: Any) -> None:
+    estimator = clone(estimator).fit(X, Y).partial_fit(X, Y).partial_fit(X, Y)
+    get_weights(estimator)[0, 0] = -20
+    assert get_weights(estimator.partial_fit(X, Y))[0, 0] < -15
+
+
 def test_call_after_divergence_continues_from_the_last_good_state() -> None:
     regressor = MLPRegressor((5,), learning_rate=0.01, random_state=0).partial_fit(X, Y).partial_fit(X, Y)
     with pytest.raises(ValueError, match="diverged"):

@@ -1,4 +1,4 @@
-"""What repeated `partial_fit` calls reuse, because setting up an update takes longer than the update itself.
+"""The cache of networks and optimizers for `partial_fit`, whose setup takes longer than an update.
 
 Nothing here is an attribute of the estimator. A copy or a loaded estimator sets up again, and gets the same results.
 """
@@ -69,8 +69,9 @@ class Recipe:
 
     def needs_same_learner(self, other: "Recipe") -> bool:
         """Return whether `other`, a recipe for the same parameters, has the same objective and optimizer."""
-        mine, theirs = self.phase.plan, other.phase.plan
-        return (mine.strategy, self.numerics, bool(mine.loss)) == (theirs.strategy, other.numerics, bool(theirs.loss))
+        plan, other_plan = self.phase.plan, other.phase.plan
+        has_same_loss = bool(plan.loss) == bool(other_plan.loss)
+        return has_same_loss and (plan.strategy, self.numerics) == (other_plan.strategy, other.numerics)
 
 
 class LoneLearner:

@@ -1,6 +1,7 @@
 """Conversion of the arrays passed to an estimator (features, images and weights) to tensors for training."""
 
 import math
+import zlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from numbers import Integral
@@ -128,6 +129,14 @@ def assign_weights(network: nn.Module, coefs: Sequence[Array], intercepts: Seque
     for layer, weights, biases in zip(_find_weighted_layers(network), coefs, intercepts, strict=True):
         layer.weight.copy_(_transpose_if_linear(layer, as_tensor(weights)))
         layer.bias.copy_(as_tensor(biases))
+
+
+def hash_weights(coefs: Sequence[Array], intercepts: Sequence[Array]) -> int:
+    """Return a checksum of the weights `coefs` and the biases `intercepts`."""
+    checksum = 0
+    for array in (*coefs, *intercepts):
+        checksum = zlib.crc32(np.ascontiguousarray(array).data, checksum)
+    return checksum
 
 
 def _find_weighted_layers(network: nn.Module) -> list[Any]:

@@ -28,6 +28,7 @@ from anabranch.estimators.inputs import (
     assign_weights,
     convert_if_valid,
     extract_weights,
+    hash_weights,
     validate_features,
     warn_if_unscaled,
     wrap_rows,
@@ -98,6 +99,7 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
     _RATES: tuple[str, ...] = ()  # Other learning rate parameters to suggest lowering if training diverges.
     _PHASE: Callable[[Config], Phase[Supervision]]
     _KEEPS_SETUP = False  # Whether a `LoneLearner` suits the network, which then has no buffers and no augmentation.
+    _weights_checksum: int | None = None  # of `coefs_` and `intercepts_`, after the last `partial_fit`
 
     activation: str
     solver: str
@@ -270,17 +272,29 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
     def _fit_one_epoch(self, x: Any, labels: Tensor, sample_weight: Any, workers: Workers, *, first: bool) -> Self:
         """Train for one epoch. The `Trainer` does so unless it has already found a recipe for such data."""
         weights = self._compute_sample_weights(labels, sample_weight)
+        if not first and self._has_edited_weights(workers):
+            self._going_on = None  # That state would bring back the weights from before the edit.
+        self._run_epoch(x, labels, weights, workers, first=first)
+        self._weights_checksum = hash_weights(self.coefs_, self.intercepts_)
+        return self
+
+    def _has_edited_weights(self, workers: Workers) -> bool:
+        """Return whether the user has changed `coefs_` or `intercepts_` in any process since the last `partial_fit`."""
+        is_edited = self._weights_checksum not in (None, hash_weights(self.coefs_, self.intercepts_))
+        return any(workers.all_gather_object(is_edited))
+
+    def _run_epoch(self, x: Any, labels: Tensor, weights: Tensor | None, workers: Workers, *, first: bool) -> None:
         if not self._KEEPS_SETUP or workers.comm or workers.count > 1 or self.verbose:
             self._run_trainer_epoch(x, labels, weights, workers, first=first)
-            return self
+            return
         setup, data = _SETUPS.get(self), (x.shape[0], weights is None, self._find_deciding_offset(x))
         if first or (setup and setup.layout != self._describe_layout()):
             setup = None
         if setup and data in setup.recipes and self._going_on:
-            return self._run_lone_epoch(setup, setup.recipes[data], x, labels, weights)
+            self._run_lone_epoch(setup, setup.recipes[data], x, labels, weights)
+            return
         recipe = self._run_trainer_epoch(x, labels, weights, workers, first=first)
         (setup or _SETUPS.put(self, NetworkSetup(workers, self._describe_layout()))).add_recipe(data, recipe)
-        return self
 
     def _describe_layout(self) -> object:
         """Return what a recipe takes from the fitted attributes, which the user may have replaced."""
@@ -298,7 +312,7 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
 
     def _run_lone_epoch(
         self, setup: NetworkSetup, recipe: Recipe, x: Any, labels: Tensor, weights: Tensor | None
-    ) -> Self:
+    ) -> None:
         assert self._going_on
         (name, (state,)), learner = self._going_on, setup.learner
         if not (learner and learner.state is state and learner.recipe.needs_same_learner(recipe)):
@@ -306,7 +320,7 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
         _, rows = self._apply_sample_weights(recipe.phase, x, labels, weights, setup.workers)
         state = learner.train_epoch(rows, recipe.phase.batch, random_state_to_seed(self.random_state), setup.workers)
         self._going_on, losses = (name, [state]), [*self.loss_curve_, state.errors[-1]]
-        return self._set_fitted_attributes(learner.network, losses, len(losses))
+        self._set_fitted_attributes(learner.network, losses, len(losses))
 
     def _run_trainer_epoch(
         self, x: Any, labels: Tensor, weights: Tensor | None, workers: Workers, *, first: bool

@@ -209,8 +209,8 @@ def decode_mean(codec: Codec, first: Tensor, second: Tensor, out: Tensor) -> Non
     count = len(out)
     match codec if uses_numba(out) else None:
         case BFloat16():
-            one, other = (Memory(_view_bfloat16(each, count)).array for each in (first, second))
-            average_bfloat16(one, other, out.numpy())
+            first_values, second_values = (Memory(_view_bfloat16(each, count)).array for each in (first, second))
+            average_bfloat16(first_values, second_values, out.numpy())
         case Int8():
             average_int8(*_split_int8_message(first, count), *_split_int8_message(second, count), out.numpy())
         case FewBits(bits) as few:
