@@ -78,6 +78,12 @@ class Site(anabranch.Callback):
         return self
 
 
+def fit_without_sites(**options):
+    LOCAL.site, LOCAL.is_training = Site(), False
+    LOCAL.site.result = anabranch.fit(Model(), DATA, callbacks=[LOCAL.site], **COMMON | options)
+    return LOCAL.site
+
+
 @pytest.fixture
 def relay(tmp_path, monkeypatch):
     site_clock.install(monkeypatch)
@@ -128,14 +134,14 @@ def list_examples(sites, step):
 @pytest.mark.parametrize("strategy", [BLOCKING, DELAYED])
 def test_lone_site_has_the_bits_of_a_run_that_does_not_split(strategy, relay):
     recipe = RECIPE | {"strategy": strategy, "batch_size": 8, "accumulate": 3}
-    whole, split = (Site().fit(relay, "a", split_batches=each, **recipe) for each in (None, True))
+    whole, split = fit_without_sites(**recipe), Site().fit(relay, "a", split_batches=True, **recipe)
     assert torch.equal(flatten(split.result.model), flatten(whole.result.model))
 
 
 @pytest.mark.parametrize("strategy", [BLOCKING, DELAYED, "streaming-diloco --every 4 --fragments 2", "auto"])
 def test_three_unequal_sites_take_exactly_the_batches_of_one(strategy, relay):
     recipe = RECIPE | {"strategy": strategy}
-    alone = Site().fit(relay, "a", **recipe)
+    alone = fit_without_sites(**RECIPE)
     sites = {"a": Site(), "b": Site(lambda _: 2), "c": Site(lambda _: 6)}
     finish(start_job(relay, sites, recipe | {"start_sites": 3}, batch_size=3))
     for step, batch in alone.examples.items():
@@ -147,7 +153,7 @@ def test_three_unequal_sites_take_exactly_the_batches_of_one(strategy, relay):
 @pytest.mark.core
 def test_sites_with_sgd_and_a_round_in_each_step_follow_one_site(relay):
     recipe = RECIPE | {"strategy": "averaging --every 1", "optimizer": "sgd", "momentum": 0, "batch_size": 20}
-    alone = Site().fit(relay, "a", **recipe)
+    alone = fit_without_sites(**recipe)
     a, _ = finish(start_job(relay, {"a": Site(), "b": Site(lambda _: 3)}, recipe | {"start_sites": 2}))
     assert (len(a.examples[0]), len(a.examples[29]), a.figures[-1]) == (10, 15, None)
     torch.testing.assert_close(flatten(a.result.model), flatten(alone.result.model), rtol=0, atol=1e-7)
@@ -253,7 +259,7 @@ def read_output(capfd):
 
 
 def test_job_splits_its_batches_by_default(relay, tmp_path, capfd):
-    alone = Site().fit(relay, "a", **RECIPE)
+    alone = fit_without_sites(**RECIPE)
     sites = {"a": Site(), "b": Site()}
     finish(start_job(relay, sites, OPEN | {"out": tmp_path / "a", "progress": True}, None, progress=True))
     assert all(sorted(list_examples(sites.values(), step)) == sorted(x) for step, x in alone.examples.items())
@@ -269,7 +275,7 @@ def test_second_site_cannot_change_the_batch_of_the_job(name, options, relay):
 
 @pytest.mark.parametrize("strategy", [{}, {"strategy": "auto"}])
 def test_only_auto_leaves_exact_steps_on_a_slow_link(strategy, relay, monkeypatch):
-    alone = Site().fit(relay, "a", **RECIPE)
+    alone = fit_without_sites(**RECIPE)
     site_clock.install(monkeypatch, lambda _: 200)
     first, _ = finish(start_job(relay, {"a": Site(), "b": Site()}, OPEN | strategy, None))
     assert torch.allclose(flatten(first.result.model), flatten(alone.result.model), 0, 1e-12) == (not strategy)
@@ -366,11 +372,22 @@ def test_stored_job_keeps_adding(relay, tmp_path):
     Site().fit(relay, "a", **recipe)
     folder = RunDirectory(tmp_path / "a")
     folder.write_config(
-        folder.read_config().with_options(order_site=None, split_batches=None, keeps_exact=None)
+        folder.read_config().with_options(order_site=None, lone_order=None, split_batches=None, keeps_exact=None)
     )  # as release 0.5 wrote it
     resumed = recipe | {"resume": True, "max_steps": 12, "min_sites": 2}
     a, b = finish(start_job(relay, {"a": Site(), "b": Site()}, resumed, None))
     assert len(a.examples[11]) == len(b.examples[11]) == 22
+
+
+def test_stored_job_keeps_the_order_of_its_first_site(relay, tmp_path):
+    adding = Site().fit(relay, "a", split_batches=False, **RECIPE)
+    recipe = RECIPE | {"out": tmp_path / "a", "max_steps": 4}
+    Site().fit(relay, "a", **recipe)
+    folder = RunDirectory(tmp_path / "a")
+    folder.write_config(folder.read_config().with_options(lone_order=None))  # as release 0.8 wrote it
+    resumed = recipe | {"resume": True, "max_steps": 12, "min_sites": 2}
+    sites = finish(start_job(relay, {"a": Site(), "b": Site()}, resumed, None))
+    assert sorted(list_examples(sites, 11)) == sorted(adding.examples[11])
 
 
 def test_progress_status_summary_and_report_give_the_gain(relay, tmp_path, monkeypatch, capfd):
@@ -427,7 +444,7 @@ def test_lone_site_of_auto_hands_its_optimizer_to_a_newcomer_and_keeps_its_resul
             time.sleep(0.2)
 
     recipe = RECIPE | optimizer | {"schedule": "cosine", "clip_norm": 0.5, "compress": "none"}
-    alone = Site().fit(relay, "a", strategy="averaging --every 1", **recipe)
+    alone = Site().fit(relay, "a", strategy="averaging --every 1", split_batches=True, **recipe)
     futures, b = [], Site()
     a = Site(after_step=let_b_join).fit(relay, "a", **recipe)
     finish(futures)
@@ -478,7 +495,7 @@ def test_loss_that_compares_examples_keeps_whole_minibatches_and_its_result(plac
     recipe = RECIPE | {"batch_size": 8, "accumulate": 3, "max_steps": 12, "loss": compare_neighbors}
     recipe |= {"strategy": "allreduce"}
     if place == "sites":
-        alone = Site().fit(relay, "a", **recipe).result
+        alone = fit_without_sites(**recipe).result
         sites = start_job(relay, {"a": Site(), "b": Site()}, recipe | {"start_sites": 2}, loss=compare_neighbors)
         split = finish(sites)[0].result
     else:

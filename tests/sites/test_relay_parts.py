@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import stat
 import sys
 
@@ -278,6 +279,16 @@ def test_long_job_keeps_a_bounded_and_even_history_of_its_loss():
         status = monitor.observe(make_job(number), heartbeats)
     assert status["losses"] == [{"round": number, "loss": number + 0.5} for number in [*range(1, 1200, 4), 1200]]
     assert monitor.observe(make_job(6), {})["losses"][-1]["round"] == 5  # The job has continued from a checkpoint.
+
+
+def test_each_phase_has_its_own_line_on_the_page():
+    monitor = JobMonitor()
+    for number, phase in enumerate(["layer <1>", "layer <1>", "fine-tuning"], 1):
+        heartbeats = {"a#1#0": Heartbeat(SiteStatus(task="later", round_loss=(number, 1.0), round_task=phase))}
+        status = monitor.observe(make_job(number), heartbeats)
+    page = pages.render_page(status | RELAY)
+    assert [line.count(",") for line in re.findall('polyline points="(.*?)"', page)] == [2, 1]
+    assert re.findall("</b> (.*?)</span>", page) == ["layer &lt;1&gt;", "fine-tuning"]
 
 
 def test_each_drop_is_listed_once_with_its_round_and_reason():

@@ -88,7 +88,7 @@ def prepare_check(
     process.own_strategy = (
         options.parallel.strategy if "strategy" in passed else (hosted.strategy or "").partition(" ")[0]
     )
-    of_sites = ("join", "site", "token_file", "min_sites", "start_sites", "deadline", "order_site")
+    of_sites = ("join", "site", "token_file", "min_sites", "start_sites", "deadline", "order_site", "lone_order")
     parallel = replace(options.parallel, **dict.fromkeys(of_sites))  # type: ignore[arg-type]
     run = replace(options.run, backup=None, track=None)
     unresumed = replace(options, resume=None, auto_resume=False, overwrite=True, wait_for_job=False)

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
         FROZEN_PROPERTY,
         KEEPS_EXACT,
         LOCAL,
+        LONE_ORDER,
         MAX_DEFINITION_BYTES,
         ORDER_SITE,
         SPLIT_BATCHES,
@@ -166,6 +167,7 @@ __all__ = [
     "HASH_BITS",
     "KEEPS_EXACT",
     "LOCAL",
+    "LONE_ORDER",
     "MAX_COMMAND_CHARACTERS",
     "MAX_DEFINITION_BYTES",
     "MAX_FILES",
@@ -307,7 +309,7 @@ export_lazily(
         "sites.definition": "FROZEN_PROPERTY LOCAL MAX_DEFINITION_BYTES "
         "JobDefinition Property Scalar compare_properties "
         "format_difference hash_text make_definition_error parse_choice shorten ORDER_SITE SPLIT_BATCHES KEEPS_EXACT "
-        "is_neutral_option",
+        "LONE_ORDER is_neutral_option",
         "sites.log.gain": "describe_gain read_gain",
         "sites.log.heartbeats": "choose_beat_seconds",
         "sites.transport.base": "SITE_CONNECTIONS LinkError",

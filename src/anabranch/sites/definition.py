@@ -27,7 +27,9 @@ SPLIT_BATCHES = "split_batches"
 KEEPS_EXACT = "keeps_exact"
 """The option, and the entry of a choice, of a job that must not take local steps since it has named no strategy."""
 ORDER_SITE = "order_site"
-"""The option with the name of the site whose order of the data all sites use, if they divide each batch."""
+"""The option with the name of the first site, if the sites divide each batch."""
+LONE_ORDER = "lone_order"
+"""The option of such a job that draws the batches of a run without sites, and not those of its first site."""
 
 MAX_DEFINITION_BYTES = 3 << 20
 MAX_ENTRIES = 6000
@@ -43,6 +45,7 @@ _BATCH_OPTIONS = {
     "accumulate": "the accumulation",
     "finetune_batch_size": "the batch size in fine-tuning",
     ORDER_SITE: "the site that orders the batches",
+    LONE_ORDER: "the order of a lone run",
 }
 _NEUTRAL_VALUES = {"accumulate": 1, "momentum": 0, "early_momentum": 0, "min_sites": 1, "push": "gradients"}
 _MAX_OPTIONS = 200

@@ -264,15 +264,14 @@ class ModelWorkload:
         run = self.run
         rows = self._make_rows(comm, is_pretraining=not isinstance(phase.plan, Supervision))
         rows = place_on_device(with_prefetching(rows, prefetcher), run.numerics.device)
-        if name := run.config.parallel.site:
+        if run.config.parallel.site:
             shard = make_site_shard(
                 rows,
-                name,
+                run.config.parallel,
                 phase.batch,
                 run.seed,
                 run.numerics.weight_dtype,
                 is_first=self.backend.is_leader,
-                order_site=run.config.parallel.order_site,
             )
         elif run.config.parallel.batches_per_step < phase.workers:
             if run.dataset.partitions:

@@ -65,7 +65,7 @@ from anabranch.training.callbacks.base import Callback, TokenRates
 from anabranch.training.callbacks.progress import Display
 from anabranch.training.changes import follow_return
 from anabranch.training.checkpoint.format import DATA_ORDER
-from anabranch.training.config.parallel import parse_site_part
+from anabranch.training.config.parallel import ParallelOptions, parse_site_part
 from anabranch.training.config.schema import Config
 from anabranch.training.data_order import INTERVALS, continue_at_step, read_stages
 from anabranch.training.joining.comparing import LEAK, DataComparison
@@ -103,14 +103,13 @@ _SLOWER = 10  # times as long as this site's, another's evaluation may take
 
 
 def make_site_shard(
-    rows: Rows, name: str, batch: int, seed: int, dtype: torch.dtype, *, is_first: bool, order_site: str | None = None
+    rows: Rows, site: ParallelOptions, batch: int, seed: int, dtype: torch.dtype, *, is_first: bool
 ) -> Shard:
-    """Return the data of the site `name`. The batch of each step depends on nothing else, so a restart repeats none.
-
-    In a job that splits its batches, all sites draw those of the `order_site`.
-    """
+    """Return the data of a `site`. The batch of each step depends on nothing else, so a restart repeats none."""
+    name = str(site.site)
     numbers, parts = parse_site_part(name) or (range(1), 1)
-    seed = seed if parts > 1 else derive_seed(seed, zlib.crc32((order_site or name).encode()))
+    if parts == 1 and not site.lone_order:  # Sites that add their own batches must not draw the same ones.
+        seed = derive_seed(seed, zlib.crc32((site.order_site or name).encode()))
     ranks = [cast(Communicator, SimpleNamespace(rank=number, size=parts)) for number in numbers]
     shard, *others = (Shard.for_rank(rows, rank, batch, seed, dtype) for rank in ranks)
     if others and shard.ordered:
@@ -118,7 +117,7 @@ def make_site_shard(
     if others:
         members = concatenate([each.members for each in (shard, *others)])
         shard = replace(shard, members=members, total=len(members), size=1)
-    if shard.ordered and parts == 1 and is_first and not order_site:
+    if shard.ordered and parts == 1 and is_first and not site.order_site:
         notice(
             "A stream is read in its own order, so sites with the same stream would train on the same examples. Give "
             "each site its own stream, or name the sites 0/N, 1/N and so on, to divide it."
@@ -209,7 +208,8 @@ class SiteRun:
 
     def count_epoch_steps(self, rows: Rows, batch: int) -> int:
         """Return the number of batches in this site's part of `rows`."""
-        return make_site_shard(rows, self._name, batch, self.run.seed, torch.float32, is_first=False).steps
+        site = self.run.config.parallel
+        return make_site_shard(rows, site, batch, self.run.seed, torch.float32, is_first=False).steps
 
     def expect(self, model: nn.Module, phases: Sequence[JobPhase]) -> None:
         """Note the run's `model`, and the `phases` that `train` will be called for."""

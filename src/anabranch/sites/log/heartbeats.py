@@ -166,6 +166,8 @@ class SiteStatus:
     """Its mean training loss in the last second. `ProgressMeter` -> `JobMonitor`."""
     round_loss: tuple[int, float] | None = None
     """The number of its last round, and its mean loss in that. `ProgressMeter` -> `JobMonitor`."""
+    round_task: str | None = None
+    """Its `task` in that round. `ProgressMeter` -> `JobMonitor`."""
     examples_per_second: float | None = None
     """Its speed in the last minute. `ProgressMeter` -> `JobMonitor`."""
     tokens_per_second: float | None = None

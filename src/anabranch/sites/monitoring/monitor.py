@@ -15,6 +15,7 @@ from typing import Any
 from anabranch.errors import UsageError
 from anabranch.sites.definition import (
     KEEPS_EXACT,
+    LONE_ORDER,
     ORDER_SITE,
     SPLIT_BATCHES,
     JobDefinition,
@@ -23,7 +24,7 @@ from anabranch.sites.definition import (
     parse_choice,
 )
 from anabranch.sites.log.gain import Gain, describe_gain
-from anabranch.sites.log.heartbeats import Heartbeat
+from anabranch.sites.log.heartbeats import Heartbeat, SiteStatus
 from anabranch.sites.log.job import Job, get_name, list_processes
 from anabranch.sites.log.pace import compute_shares, suggest_batches
 from anabranch.utils.formatting import (
@@ -66,6 +67,7 @@ class JobMonitor:
         self._drops = deque[dict[str, Any]](maxlen=_MAX_DROPS)
         self._known_drops = set[tuple[str, int]]()
         self._losses = dict[int, dict[str, float]]()
+        self._phases = dict[int, str | None]()  # of the rounds in `_losses`
         self._stride = 1
         self._gain: dict[str, Any] | None = None
         self._committed_at: float | None = None
@@ -101,7 +103,7 @@ class JobMonitor:
         rows = [row | {"share": _to_number(shares.get(row["name"]))} for row in rows]
         present = {name: effort for name, effort in job.efforts.items() if name in self._members or job.is_finished}
         for site in {*job.members, *(job.last.weights if job.last else ())}:
-            self._note_loss(site, heartbeats.get(f"{site}#0", Heartbeat()).status.round_loss)
+            self._note_loss(site, heartbeats.get(f"{site}#0", Heartbeat()).status)
         total_steps = _find_total_steps(job, heartbeats)
         is_stalled = any(row["is_stalled"] for row in rows)
         is_blocked = is_stalled or any(each.status.missing for each in heartbeats.values() if each.is_live)
@@ -123,10 +125,7 @@ class JobMonitor:
             "sites": rows,
             "balanced_batches": {} if job.splits else suggest_batches(present),
             "gain": self._describe_gain(job, heartbeats),
-            "losses": [
-                {"round": number, "loss": statistics.fmean(losses.values())}
-                for number, losses in sorted(self._losses.items())
-            ],
+            "losses": [self._describe_loss(number) for number in sorted(self._losses)],
             "drops": list(self._drops),
         }
 
@@ -184,21 +183,27 @@ class JobMonitor:
             self._gain = gain._asdict() | {"speed_up": _to_number(gain.speed_up)}
         return self._gain
 
-    def _note_loss(self, site: str, entry: tuple[int, float] | None) -> None:
-        """Record the `entry` (round, loss) from the heartbeat of `site`. A long job keeps only every Nth round."""
-        if entry is None:
+    def _describe_loss(self, number: int) -> dict[str, Any]:
+        point = {"round": number, "loss": statistics.fmean(self._losses[number].values())}
+        return point | {"phase": phase} if (phase := self._phases[number]) else point
+
+    def _note_loss(self, site: str, status: SiteStatus) -> None:
+        """Record the loss of a round from the `status` of `site`. A long job keeps only every Nth round."""
+        if status.round_loss is None:
             return
-        number = entry[0]
-        loss = _to_number(entry[1])
+        number = status.round_loss[0]
+        loss = _to_number(status.round_loss[1])
         if loss is None or not 0 < number <= self._job.position.round:
             return
         self._losses.setdefault(number, {})[get_name(site)] = loss
+        self._phases[number] = status.round_task
         if len(self._losses) > _MAX_LOSSES:
             self._stride *= 2
         newest = max(self._losses)
         buckets = {(each - 1) // self._stride: each for each in sorted(self._losses, reverse=True)}
         sampled = {*buckets.values(), newest}
         self._losses = {each: losses for each, losses in self._losses.items() if each in sampled}
+        self._phases = {each: self._phases[each] for each in self._losses}
 
 
 @lru_cache(maxsize=1)
@@ -216,7 +221,8 @@ def _read_options(definition: str | None, choice: str, *, splits: bool) -> dict[
         options = {**options, **chosen}
     except UsageError:
         return {}
-    shown = {name: value for name, value in options.items() if name not in (KEEPS_EXACT, ORDER_SITE, SPLIT_BATCHES)}
+    hidden = (KEEPS_EXACT, LONE_ORDER, ORDER_SITE, SPLIT_BATCHES)
+    shown = {name: value for name, value in options.items() if name not in hidden}
     shown |= {SPLIT_BATCHES: True} if splits else {}
     return shown
 

@@ -85,7 +85,7 @@ class ProgressMeter:
     def end_round(self, number: int) -> None:
         """Publish the mean loss in the round with that `number`, and the rate at which it has used the link."""
         if (loss := self._round_loss.take()) is not None:
-            self._client.update_status(round_loss=(number, loss))
+            self._client.update_status(round_loss=(number, loss), round_task=self._client.status.task)
         earlier = self._usage
         self._usage = self._link.read()
         sent = self._usage.sent - earlier.sent

@@ -17,7 +17,7 @@ _JOB = {
     "optimizer": "optimizer learning_rate momentum early_momentum early_epochs clip_norm decay weight_decay beta2 "
     "muon_momentum",
     "schedule": "schedule warm_up warm_up_steps",
-    "training": "strategy min_sites penalty seed split_batches keeps_exact order_site",
+    "training": "strategy min_sites penalty seed split_batches keeps_exact order_site lone_order",
     "strategy": "every compress overlap balance push client_fraction proximal weight_by_examples outer_learning_rate "
     "outer_momentum fragments delay mixing carry",
     "stopping": "stop tolerance patience",

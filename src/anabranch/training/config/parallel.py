@@ -208,7 +208,9 @@ class _Processes:
     keeps_exact: tyro.conf.Suppress[bool | None] = option(None, resumable=True)
     """Whether such a job has named no strategy, so that its `auto` keeps exact steps until the user consents."""
     order_site: tyro.conf.Suppress[str | None] = None
-    """In a job that splits its batches, the first site, whose order of the data all sites use."""
+    """In a job that splits its batches, the first site."""
+    lone_order: tyro.conf.Suppress[bool | None] = None
+    """Whether such a job draws the batches of a run without sites. One that 0.8 has begun draws its first site's."""
     microbatch_size: tyro.conf.Suppress[int | None] = option(None, least=1, resumable=True)
     """In such a job, the `batch_size` that this site was given in place of the job's."""
     deadline: Annotated[float | None, tyro.conf.arg(metavar="SECONDS")] = option(None, least=0, resumable=True)

@@ -15,6 +15,7 @@ from anabranch.errors import CheckpointError, DataError, UsageError, flag
 from anabranch.models.pretrained import check_folder
 from anabranch.sites import (
     KEEPS_EXACT,
+    LONE_ORDER,
     ORDER_SITE,
     SPLIT_BATCHES,
     DefinedJob,
@@ -71,7 +72,7 @@ from anabranch.utils.notices import notice, skip_repeated_notices
 from anabranch.utils.status import hiding_status, log_wrapped
 
 _MIN_SITES = "min_sites"
-_UNSHOWN = ("epoch_steps", "finetune_epoch_steps", ORDER_SITE, SPLIT_BATCHES, KEEPS_EXACT)
+_UNSHOWN = ("epoch_steps", "finetune_epoch_steps", ORDER_SITE, LONE_ORDER, SPLIT_BATCHES, KEEPS_EXACT)
 _PREPARING = tuple(name for name in JOB_TOPICS["preparation"] if name != "classes")
 
 
@@ -193,7 +194,7 @@ class Joiner:
         options = read_job_options(job.definition) | list_batch_options(job.definition, self.given)
         if _MIN_SITES in self.given and not job.is_running:
             del options[_MIN_SITES]
-        compared = set(self.given) - {ORDER_SITE, KEEPS_EXACT}
+        compared = set(self.given) - {ORDER_SITE, LONE_ORDER, KEEPS_EXACT}
         limit = {}
         if splits and "batch_size" in compared:
             compared.remove("batch_size")

@@ -5,7 +5,7 @@ from typing import Any
 
 from anabranch.errors import UsageError, flag
 from anabranch.models.batch_statistics import count_statistics_examples, describe_small_batch
-from anabranch.sites import KEEPS_EXACT, ORDER_SITE, SPLIT_BATCHES, JobDefinition
+from anabranch.sites import KEEPS_EXACT, LONE_ORDER, ORDER_SITE, SPLIT_BATCHES, JobDefinition
 from anabranch.strategies.registry.declaration import AUTO, OF_LOCAL_STEPS
 from anabranch.strategies.runtime.batch_share import BatchShare
 from anabranch.training.config.checks import find_split_conflict
@@ -45,11 +45,12 @@ def choose_job_options(config: Config) -> dict[str, Any]:
         has_own_data = parse_site_part(parallel.site or "") or config["weight_by_examples"]
         splits = not (has_own_data or find_split_conflict(config))
     if not splits:  # The options may come from the file of another run, with that one's site.
-        return {ORDER_SITE: None, KEEPS_EXACT: None}
+        return {ORDER_SITE: None, LONE_ORDER: None, KEEPS_EXACT: None}
     is_default = isinstance(config.parallel.strategy, DefaultStr) or config.parallel.keeps_exact
     has_local_options = any(config[name] is not None for name in OF_LOCAL_STEPS)
     keeps_exact = bool(is_default) and parallel.strategy == AUTO and not has_local_options
-    return {SPLIT_BATCHES: True, ORDER_SITE: parallel.order_site or parallel.site, KEEPS_EXACT: keeps_exact or None}
+    first_site = parallel.order_site or parallel.site
+    return {SPLIT_BATCHES: True, ORDER_SITE: first_site, LONE_ORDER: True, KEEPS_EXACT: keeps_exact or None}
 
 
 def list_batch_options(job: JobDefinition, given: Collection[str]) -> dict[str, Any]:
@@ -57,7 +58,8 @@ def list_batch_options(job: JobDefinition, given: Collection[str]) -> dict[str, 
     splits = bool(job.splits)
     has_own_batch = not splits and any(name in given for name in SPLIT_OPTIONS)
     batch = {name: job.options[name] for name in SPLIT_OPTIONS if name in job.options and not has_own_batch}
-    return batch | {SPLIT_BATCHES: splits, ORDER_SITE: job.options.get(ORDER_SITE) if splits else None}
+    order = {name: job.options.get(name) if splits else None for name in (ORDER_SITE, LONE_ORDER)}
+    return batch | order | {SPLIT_BATCHES: splits}
 
 
 def adopt_changed_batch(job: JobDefinition, config: Config, stored: Config) -> dict[str, Any]:

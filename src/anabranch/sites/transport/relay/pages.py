@@ -4,6 +4,7 @@ import math
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from html import escape
+from itertools import cycle, groupby
 from typing import Any
 
 from anabranch.sites.log.pace import describe_batches
@@ -28,6 +29,7 @@ _WIDTH = 720
 _HEIGHT = 240
 _LEFT = 56  # the margin for the labels of the loss
 _BOTTOM = 28
+_COLORS = ("#2f7ed8", "#e8590c", "#2f9e44", "#ae3ec9", "#0c8599", "#c99700")
 _STYLE = """
 :root { color-scheme: light dark; }
 body { font: 15px/1.5 system-ui, sans-serif; max-width: 52rem; margin: 2rem auto; padding: 0 1rem; }
@@ -37,6 +39,7 @@ table { border-collapse: collapse; width: 100%; font-variant-numeric: tabular-nu
 th, td { padding: .3rem .6rem; border-bottom: 1px solid #8884; text-align: right; white-space: nowrap; }
 th:is(:first-child, :last-child), td:is(:first-child, :last-child) { text-align: left; }
 code { display: inline-block; margin-right: .6rem; overflow-wrap: anywhere; }
+.phases span { display: inline-block; margin-right: 1rem; overflow-wrap: anywhere; }
 li { overflow-wrap: anywhere; } svg { width: 100%; } svg text { fill: currentColor; font-size: 12px; }
 """
 _LEGEND = (
@@ -122,7 +125,7 @@ def _choose_step(span: float) -> float:
 
 
 def _render_chart(points: Sequence[Mapping[str, Any]]) -> str:
-    """Return a line chart of the mean loss of the sites, in SVG."""
+    """Return a line chart of the mean loss of the sites, in SVG. Each phase has its own loss, and so its own line."""
     if not points:
         return '<p class="note">No site has reported the loss of a round.</p>'
     first: int = points[0]["round"]
@@ -146,11 +149,17 @@ def _render_chart(points: Sequence[Mapping[str, Any]]) -> str:
         parts.append(f'<text x="{_LEFT - 8}" y="{y + 4:.1f}" text-anchor="end">{loss:.4g}</text>')
     for number in range(-(-first // stride) * stride, last + 1, stride):
         parts.append(f'<text x="{to_x(number):.1f}" y="{_HEIGHT - 8}" text-anchor="middle">{number:,}</text>')
-    line = " ".join(f"{to_x(point['round']):.1f},{to_y(point['loss']):.1f}" for point in points)
-    parts.append(f'<polyline points="{line}" fill="none" stroke="#2f7ed8" stroke-width="2"/>')
-    parts.append(f'<circle cx="{to_x(last):.1f}" cy="{to_y(points[-1]["loss"]):.1f}" r="3" fill="#2f7ed8"/>')
+    names = []
+    for (phase, of_phase), color in zip(groupby(points, lambda point: point.get("phase")), cycle(_COLORS)):
+        corners = [(to_x(point["round"]), to_y(point["loss"])) for point in of_phase]
+        line = " ".join(f"{x:.1f},{y:.1f}" for x, y in corners)
+        parts.append(f'<polyline points="{line}" fill="none" stroke="{color}" stroke-width="2"/>')
+        parts.append(f'<circle cx="{corners[-1][0]:.1f}" cy="{corners[-1][1]:.1f}" r="3" fill="{color}"/>')
+        if phase:
+            names.append(f'<span><b style="color: {color}">●</b> {_to_html(phase)}</span>')
+    legend = f'<p class="phases">{" ".join(names)}</p>' if names else ""
     label = f"The loss is {points[-1]['loss']:.4g} in round {last:,}."
-    return f'<svg viewBox="0 0 {_WIDTH} {_HEIGHT}" role="img" aria-label="{label}">{"".join(parts)}</svg>'
+    return f'<svg viewBox="0 0 {_WIDTH} {_HEIGHT}" role="img" aria-label="{label}">{"".join(parts)}</svg>{legend}'
 
 
 def render_metrics(status: Status) -> str:
