@@ -239,6 +239,7 @@ def test_report_lists_and_marks_each_change(tmp_path):
         ("--max-steps 9 --keep-every 4", "run:5", "no checkpoint at step 5. Its nearest steps are 4, 8, 9"),
         ("--max-steps 9", "run --max-steps 5", "has reached step 9, so this plan leaves nothing to train"),
         ("--max-steps 9", "run --lr 0.5", "has reached step 9, so this plan leaves nothing to train"),
+        ("--max-steps 9", "run --seed 7", "Give each seed its own --out"),
         ("--max-steps 9", "run --weight-decay 0.5", "--weight-decay"),
         ("--epochs 1 --workers 2 --strategy downpour --optimizer sgd", "run:6", "needs a synchronous strategy"),
         ("--epochs 1 --workers 2 --strategy downpour --optimizer sgd", "run --epochs 2", "--epochs 1"),

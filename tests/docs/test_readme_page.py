@@ -16,7 +16,7 @@ from time_limits import scale_timeout
 from torch.utils.data import DataLoader, TensorDataset
 
 PAGE = "README.md"
-LOOP = "python examples/hosted_loop.py"
+TRAIN = "anabranch train --model mlp --epochs 3"
 
 pytestmark = pytest.mark.core
 
@@ -26,7 +26,7 @@ def test_readme_is_short_and_begins_with_the_install_and_test_commands_and_two_s
     assert len(lines) < 134
     assert re.findall(r"!\[.*\]\((.*)\)", read(PAGE)) == ["docs/site/paced.png"]
     commands, two_sites = blocks(PAGE)[:2]
-    assert two_sites.text.splitlines() == [f"anabranch host --try-sites 2 -- {LOOP}", LOOP]
+    assert two_sites.text.splitlines() == [f"anabranch host --try-sites 2 -- {TRAIN}", TRAIN]
     assert lines.index("```sh") < 15
     assert "docs/index.md" in lines[3]
     assert max(len(line) for block in blocks(PAGE) for line in block.text.splitlines()) <= 80
@@ -64,7 +64,7 @@ def test_changed_loop_keeps_its_epochs_at_two_unequal_sites(tmp_path) -> None:
 
 
 def test_first_command_prints_the_test_error_and_creates_a_run_directory(ran: Ran) -> None:
-    result, _, _ = ran.command_results("anabranch", "train")
+    result, *_ = ran.command_results("anabranch", "train")
     assert "test error" in result.output
     assert list(ran.folder.glob("runs/*/model.safetensors"))
 
@@ -90,12 +90,13 @@ def test_shown_output_has_the_words_of_the_source() -> None:
 
 
 def test_two_sites_end_with_the_test_error_of_one_machine(ran: Ran) -> None:
-    (alone,) = ran.command_results("python")
+    alone = ran.command_results("anabranch", "train")[1]
     together = (ran.folder / ".anabranch/job-1/site2/output.log").read_text()
     assert "split each batch of 50 examples by their speeds." in " ".join(together.split())
     own, shared = (float(re.findall(r"test error (\S+)%", output)[0]) for output in (alone.output, together))
     assert own == shared < 15
-    assert "The result would be the same" in ran.command_results("anabranch", "host")[0].output
+    output = ran.command_results("anabranch", "host")[0].output
+    assert "anabranch: The result would be the same on several machines.\n" in output
 
 
 def test_pinned_packages_install_on_the_oldest_python_that_the_readme_names() -> None:

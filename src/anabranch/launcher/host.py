@@ -34,7 +34,7 @@ from anabranch.launcher.offering import change_offer, check_length, check_secret
 from anabranch.launcher.resuming import add_progress, ask_to_resume, await_other_sites, describe_resumption
 from anabranch.launcher.snapshot import hash_unsent, list_changes, write_snapshot
 from anabranch.launcher.succession import ask_to_publish, check_no_stranded_site, take_over
-from anabranch.launcher.verdict import describe_result, find_result, find_step_kind, may_begin
+from anabranch.launcher.verdict import find_result, find_step_kind, may_begin, summarize_result
 from anabranch.sites import (
     Reports,
     SharedFiles,
@@ -167,7 +167,7 @@ def _check_job(options: HostOptions, record: JobRecord) -> tuple[int, CheckRepor
         elif not failure.is_stopped:
             say(outcome)
         return failure.code, None
-    say(" ".join(describe_result(report, find_step_kind(report.job))))
+    say(summarize_result(report, find_step_kind(report.job)))
     if may_begin(report):
         return 0, report
     is_final = find_result(report, "exact") == "refused"

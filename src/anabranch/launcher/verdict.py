@@ -56,8 +56,16 @@ def may_begin(report: CheckReport) -> bool:
     return report.adds_batches or find_result(report, "exact") in ("same", "close")
 
 
+def summarize_result(report: CheckReport, steps: StepKind) -> str:
+    """Return the verdict with its causes and remedies. The figures of a check that has passed are left out."""
+    verdict, *details = describe_result(report, steps)
+    if report.difference is not None and find_result(report, steps) in ("same", "close"):
+        details = details[1:]
+    return " ".join([verdict, *details])
+
+
 def describe_result(report: CheckReport, steps: StepKind) -> list[str]:
-    """Return the paragraphs on the result of a job with that kind of `steps`, beginning with the verdict."""
+    """Return the paragraphs on the result of a job with that kind of `steps`: the verdict, its figures and the rest."""
     result = find_result(report, steps)
     first_line = _FIRST_LINES[result]
     if result == "refused" and report.job.refusal:
@@ -134,7 +142,7 @@ def _explain_local_steps(job: CheckedJob) -> str:
     if job.strategy != "auto":
         return f", because its strategy is {job.strategy}"
     if not job.may_be_exact:
-        return ", because `auto` takes exact steps only with one ordinary optimizer"
+        return ", because `auto` cannot average this model's gradients"
     return ", because exact steps would be slower on this link. Without a strategy, the job keeps those"
 
 

@@ -260,6 +260,11 @@ class _Change:
         has_epochs_left = plan.epochs is None or self._count_steps(replace(plan, max_steps=None)) > step
         if plan.make_stage(0).batch != before.make_stage(0).batch:  # Epochs and steps no longer keep their ratio.
             has_epochs_left = plan.epochs is None or plan.epochs > epochs
+        if "order_seed" in differences and not (has_steps_left and has_epochs_left):  # as in a job array
+            raise UsageError(
+                f"The run in {folder.path} has another seed, and has reached step {step:,}, so this plan leaves "
+                f"nothing to train. Give each seed its own {flag('out')}."
+            )
         if not (has_steps_left and has_epochs_left):
             option = flag("epochs" if has_steps_left else "max_steps")
             raise UsageError(

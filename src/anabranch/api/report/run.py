@@ -271,10 +271,10 @@ def format_introduction(run: Run) -> str:
     model, data = run.config["model"]["model"], run.config["data"]["data"]
     data_note = f" Data: {summary['read']}." if summary and summary.get("read") else ""
     sites = f" This run is {text}." if (text := describe_sites(run.membership)) else ""
-    where = f"at site {options['site']}" if options.get("site") else f"on {workers}{with_servers}"
+    where = f"at the site “{options['site']}”" if options.get("site") else f"on {workers}{with_servers}"
     verb = "Trained" if summary else "Training"
     return (
-        f"{verb} {model} on {data}{duration}, using {options['strategy']} {where} "
+        f"{verb} {model} on {data}{duration}, using {run.strategy} {where} "
         f"({BACKEND_LABELS.get(options['backend'], options['backend'])}){every}{compressed}.{sites}{data_note}"
     )
 
@@ -305,7 +305,7 @@ def build_tiles(run: Run) -> tuple[Tile, ...]:
     time = Tile("Training time", format_duration(summary["seconds"]), f"{threads} per process, {summary['dtype']}")
     unit = get_length_unit(summary["tasks"])
     counts = [task[unit] for task in summary["tasks"]]
-    parts = f"{' + '.join(map(str, counts))} in {len(counts)} tasks" if counts[1:] else ""
+    parts = f"in {len(counts)} phases: {', '.join(map(str, counts))}" if counts[1:] else ""
     return (
         *error,
         time,

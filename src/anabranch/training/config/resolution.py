@@ -238,6 +238,8 @@ def describe_hyperparameters(config: Config, resolved: Config) -> str:
     if "lr" in chosen and optimizer != "sgd" and not isinstance(optimizer, ReplacedOptimizer):
         summary = f"{optimizer}, {summary}"
     strategy = resolved.parallel.strategy
+    if resolved.parallel.keeps_exact:  # The job has the recipe of one machine, and the user has named no strategy.
+        return summary and f"hyperparameters: {summary}"
     if resolved.parallel.site is not None:
         return summary and f"hyperparameters for {strategy} across sites: {summary}"
     is_default = workers == 1 and strategy == Config().parallel.strategy
