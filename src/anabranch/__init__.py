@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from anabranch.types import Batch as Batch
     from anabranch.types import Step as Step
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 install_former_modules()
 explain_missing_packages()
