@@ -104,19 +104,22 @@ def test_split_job_is_compared_with_its_fastest_site_on_the_whole_batch():
     assert "roughly 1.50 times" in describe_balance(measure("b", {"a": (16, 1), "b": (8, 1)}, [0] * 9, 0)[1], "tokens")
 
 
-def test_site_alone_would_load_its_data_but_not_run_our_code(monkeypatch):
+@pytest.mark.parametrize(("update_seconds", "speed_up"), [(0.0, 1.2), (0.2, 1.0)])
+def test_site_alone_would_load_its_data_and_update_once_but_not_run_our_code(update_seconds, speed_up, monkeypatch):
     clock, meter = SimpleNamespace(now=0.0), GainMeter("a")
     monkeypatch.setattr(own_time, "time", SimpleNamespace(perf_counter=lambda: clock.now))
     for step in range(9):
-        clock.now += 0.5
+        clock.now += 0.5 - update_seconds
         with own_time.own_work:
             clock.now += 0.4
             with own_time.script_work:
                 clock.now += 0.1
+        meter.script.end_pass()
+        clock.now += update_seconds
         meter.script.count_step(8)
         arrivals = dict.fromkeys("ab", Arrival(step, 0, 1, batch=8, step_seconds=1.0))
         meter.add_round(Commit("", step, {}, {}, arrivals, splits=True), clock.now, 0.0)
-    assert meter.total.speed_up == pytest.approx(1.2)
+    assert meter.total.speed_up == pytest.approx(speed_up)
 
 
 @pytest.mark.parametrize(

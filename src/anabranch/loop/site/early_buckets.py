@@ -97,6 +97,7 @@ class EarlyBuckets:
             add_own_time(max(0.0, seconds - statistics.fmean(self._pass_seconds)))
         elif self._is_collecting():
             self._pass_seconds.append(seconds)
+        self._sites.membership.gain.script.end_pass()
 
     def _on_gradient(self, index: int, parameter: Tensor) -> None:
         if not (self.feed and self.feed.may_complete_gradient and self._is_collecting()):

@@ -28,8 +28,14 @@ class ScriptTimer:
 
     def __init__(self) -> None:
         self._durations = deque[float](maxlen=_TIMED_STEPS)
+        self._update_shares = deque[float](maxlen=_TIMED_STEPS)
         self._examples = 0
         self._since = 0.0
+        self._pass_end = 0.0
+
+    def end_pass(self) -> None:
+        """Note that the training thread has just ended a backward pass."""
+        self._pass_end = read_script_time()
 
     def count_step(self, examples: int) -> None:
         """Count the step on that many `examples` that the training thread has just taken."""
@@ -37,9 +43,16 @@ class ScriptTimer:
         self._since = read_script_time()
         if examples == self._examples:
             self._durations.append(self._since - began)
+            if self._pass_end > began:
+                self._update_shares.append((self._since - self._pass_end) / (self._since - began))
         else:
             self._durations.clear()
+            self._update_shares.clear()
         self._examples = examples
+
+    def estimate_update_share(self) -> float:
+        """Return the fraction of a step that follows its last backward pass, or 0 if that is not known."""
+        return statistics.median_low(self._update_shares or [0.0])
 
     def estimate(self) -> float:
         """Return the seconds of a step on the present number of examples, or 0 if they are not known."""
@@ -95,6 +108,8 @@ class GainMeter:
         work = own.work_seconds if steps > _ROUNDS_IN_STEPS else 0.0
         cost = min(seconds, steps * own.step_seconds + waited - previous[2] + work)
         alone = costs[fastest].predict(batch) * self._find_script_share(own)
+        if not costs[fastest].fixed:  # At least the clipping and the update take no longer for the whole batch.
+            alone *= 1 - self.script.estimate_update_share() * (1 - commit.arrivals[fastest].batch / batch)
         # The medians of the steps lag behind a machine that becomes faster.
         best_speed_up = costs[fastest].predict(batch) / predict_balanced_step(batch, list(costs.values()))
         saved = min(steps * alone - cost, (best_speed_up - 1) * seconds)
