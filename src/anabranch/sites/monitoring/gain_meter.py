@@ -21,6 +21,7 @@ _CLEAR_LOSS = 0.95  # The estimate is no better than this.
 _ROUNDS_IN_STEPS = 2  # Up to this many steps for each round, the median step includes a round's work.
 _TIMED_STEPS = 31
 _SHORT_SECONDS = 0.02
+_LEAST_PAUSE_SECONDS = 0.02  # Less is the jitter of our threads, and no evaluation or checkpoint.
 
 
 class ScriptTimer:
@@ -106,7 +107,9 @@ class GainMeter:
         fastest = min(costs, key=lambda site: costs[site].predict(batch))
         seconds = now - previous[1]
         work = own.work_seconds if steps > _ROUNDS_IN_STEPS else 0.0
-        cost = min(seconds, steps * own.step_seconds + waited - previous[2] + work)
+        cost = steps * own.step_seconds + waited - previous[2] + work
+        if seconds - cost < _LEAST_PAUSE_SECONDS:
+            cost = seconds
         alone = costs[fastest].predict(batch) * self._find_script_share(own)
         if not costs[fastest].fixed:  # At least the clipping and the update take no longer for the whole batch.
             alone *= 1 - self.script.estimate_update_share() * (1 - commit.arrivals[fastest].batch / batch)
