@@ -92,7 +92,7 @@ def test_shown_output_has_the_words_of_the_source() -> None:
 def test_two_sites_end_with_the_test_error_of_one_machine(ran: Ran) -> None:
     alone = ran.command_results("anabranch", "train")[1]
     together = (ran.folder / ".anabranch/job-1/site2/output.log").read_text()
-    assert "split each batch of 50 examples by their speeds." in " ".join(together.split())
+    assert "split each batch of 22 examples by their speeds." in " ".join(together.split())
     own, shared = (float(re.findall(r"test error (\S+)%", output)[0]) for output in (alone.output, together))
     assert own == shared < 15
     output = ran.command_results("anabranch", "host")[0].output

@@ -70,7 +70,7 @@ def test_run_report_starts_with_test_error_and_summary(run: Path) -> None:
 def test_report_of_a_site_leads_with_the_loss_by_step_and_then_the_sites() -> None:
     page = build_page(Path(__file__).parents[3] / "tests/migrations/stored/site-runs/site0")
     assert page.verdict == "Not finished: 12 steps so far"
-    assert "using diloco at site 0/2" in page.lede
+    assert "using diloco at the site “0/2”" in page.lede
     assert [s.name for s in page.sections[:2]] == ["learning", "sites"]
     titles = [chart.title for chart in page.sections[0].parts]
     assert titles[0] == "Minibatch loss"
