@@ -3,6 +3,8 @@
 import ast
 import json
 import re
+import subprocess
+import sys
 from dataclasses import replace
 from importlib.metadata import distributions
 
@@ -89,11 +91,12 @@ def test_shown_output_has_the_words_of_the_source() -> None:
     assert [phrase for phrase in phrases if phrase not in source] == []
 
 
-def test_two_sites_end_with_the_test_error_of_one_machine(ran: Ran) -> None:
-    alone = ran.command_results("anabranch", "train")[1]
+def test_two_sites_end_with_the_test_error_of_one_machine(ran: Ran, tmp_path) -> None:
+    # The page's own run of this command is shortened, unlike those of the sites.
+    alone = subprocess.check_output([sys.executable, "-m", *TRAIN.split()], cwd=tmp_path, text=True)
     together = (ran.folder / ".anabranch/job-1/site2/output.log").read_text()
     assert "split each batch of 22 examples by their speeds." in " ".join(together.split())
-    own, shared = (float(re.findall(r"test error (\S+)%", output)[0]) for output in (alone.output, together))
+    own, shared = (float(re.findall(r"test error (\S+)%", output)[0]) for output in (alone, together))
     assert own == shared < 15
     output = ran.command_results("anabranch", "host")[0].output
     assert "anabranch: The result would be the same on several machines.\n" in output
