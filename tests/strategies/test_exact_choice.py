@@ -154,6 +154,8 @@ LORA = HOUSE._replace(weights=40_000_000, step_seconds=2.1, latency=0.005, overl
         (950, {}, {}, "allreduce --compress int8"),
         (950, {"overlap_seconds": 1.5}, {}, "allreduce --compress none"),
         (285, {}, {}, "allreduce --compress fp4"),
+        (800, {"weights": 21_000_000, "step_seconds": 1.1, "overlap_seconds": 0.17}, {}, "allreduce --compress int8"),
+        (900, {"weights": 33_000_000, "step_seconds": 0.85, "overlap_seconds": 0.25}, {}, "allreduce --compress fp4"),
         (400, {"optimizer": "muon"}, {}, "allreduce --compress int8"),
         (100, {"optimizer": "muon", "must_be_exact": True}, {}, "allreduce --compress int8"),
         (10_000, {}, {"compress": "fp4"}, "allreduce --compress fp4"),
@@ -179,7 +181,7 @@ def follow_link(rates):
     return codecs, late
 
 
-@pytest.mark.parametrize(("mbit", "changes"), [(300, 0), (500, 1), (600, 0), (950, 0), (1100, 0), (2200, 0)])
+@pytest.mark.parametrize(("mbit", "changes"), [(300, 0), (450, 1), (600, 0), (950, 0), (1100, 0), (2200, 0)])
 def test_noise_of_the_link_changes_a_codec_only_on_the_border_and_never_back(mbit, changes):
     rng = random.Random(mbit)
     codecs, late = follow_link([mbit * rng.uniform(0.9, 1.1) for _ in range(600)])

@@ -183,10 +183,11 @@ class Review:
         return self._decide(samples, current, _LEAST_GAIN) if len(samples) >= max(self._patience, 3 * count) else None
 
     def hurry(self, sample: Sample, current: Choice) -> Choice | None:
-        """Return local steps if an early `sample` of the `current` exact ones shows that any such are far too slow."""
+        """Return local steps if an early `sample` of the `current` exact ones shows that any such are far too slow.
+
+        The sample does not help to choose a codec, since the first rounds also touch their memory for the first time.
+        """
         conditions = self._summarize([sample], current)
-        if self.conditions.overlap_seconds:  # Each round that is measured costs what the backward pass would hide.
-            self._samples = deque([sample], _MAX_SAMPLES)
         exact = choose(conditions._replace(must_be_exact=True), self._given)
         if predict_wait(conditions, exact) < _CLEAR_WAIT_SECONDS:
             return None

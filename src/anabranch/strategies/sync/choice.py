@@ -66,6 +66,7 @@ _EXACT_MUON_LOSS = 0.2  # in its place with Muon, as measured on eight sites
 _FINE_CODEC_LOSS = 0.01  # keeps a codec of eight bits out unless it saves some time
 _EXACT_ALLOWANCE = 1.15  # Exact steps may take this much longer than local ones.
 _LEAST_CODEC_SAVING = 0.03  # of a step, in waiting for the link. A codec changes the result, so less is not worth it.
+_LEAST_COARSE_SAVING = 0.07  # in its place for four bits, which change the result more and take longer to encode
 _LEAST_SAVED_SECONDS = 0.005  # Less is lost in the time that the threads need.
 _TRIAL_ROUNDS = 6  # until the sites have measured their link, and have agreed on local steps
 _TRIAL_SHARE = 0.05  # of the run, which those may cost
@@ -247,8 +248,16 @@ def _list_affordable(conditions: Conditions, candidates: Sequence[Choice]) -> li
     slack = _LEAST_CODEC_SAVING * conditions.step_seconds
     wait = predict_wait(conditions, affordable[0]) + slack
     if conditions.overlap_seconds:  # A codec that the backward pass hides costs no time at all.
-        wait = predict_wait(conditions, affordable[-1]) + max(slack, _LEAST_SAVED_SECONDS)
+        wait = _predict_least_wait(conditions, affordable) + max(slack, _LEAST_SAVED_SECONDS)
     return [each for each in exact if predict_wait(conditions, each) <= wait][:1]
+
+
+def _predict_least_wait(conditions: Conditions, choices: Sequence[Choice]) -> float:
+    """Return the shortest wait of the exact `choices`, without a codec below eight bits that saves little."""
+    least = predict_wait(conditions, choices[-1])
+    fine = [predict_wait(conditions, each) for each in choices if _count_bytes_per_value(each.compress) >= 1]
+    is_fine_enough = fine and fine[-1] <= least + _LEAST_COARSE_SAVING * conditions.step_seconds
+    return fine[-1] if is_fine_enough else least
 
 
 def _is_harmless(compress: str, conditions: Conditions) -> bool:
