@@ -170,6 +170,7 @@ def test_fit_says_where_an_option_without_a_parameter_goes(tmp_path):
         ("train --strategy fsdp", "--parallelism fsdp and --model-parallel"),
         ("train --nproc 2", "Did you mean --workers"),
         ("plan 7B", "Write --model 7B"),
+        ("evaluate runs/dbn pictures", "Write --data pictures"),
         ("coordinator --port 29400", "Did you mean --listen"),
         ("coordinator host:29400", "Write --listen host:29400"),
     ],

@@ -98,10 +98,12 @@ def test_split_job_is_compared_with_its_fastest_site_on_the_whole_batch():
     meter, log = measure("b", {"a": (16, 1.0), "b": (8, 1.0)}, [0.0] * 101)
     assert describe_balance(log, "tokens") == (
         "Shares of the tokens: 67% at a, 33% at b. The sites were 1.40 times as fast as a alone, and saved 40 s. "
-        "This estimate leaves out their start, and is too high if they share a machine's cores."
+        "This estimate covers only their shared steps, and is too high if they share a machine's cores."
     )
     assert meter.take_warning() == ""
-    assert "roughly 1.50 times" in describe_balance(measure("b", {"a": (16, 1), "b": (8, 1)}, [0] * 9, 0)[1], "tokens")
+    rough = describe_balance(measure("b", {"a": (16, 1), "b": (8, 1)}, [0] * 9, 0)[1], "tokens")
+    assert "roughly 1.50 times" in rough
+    assert rough.endswith("takes half the time.")
 
 
 @pytest.mark.parametrize(("update_seconds", "speed_up"), [(0.0, 1.2), (0.2, 1.0)])

@@ -191,7 +191,7 @@ class Arguments:
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch evaluate` with the command-line `arguments` and return the exit code."""
     check_single_process("evaluate")
-    options = parse_options(Arguments, arguments, "anabranch evaluate", DESCRIPTION)
+    options = parse_options(Arguments, arguments, "anabranch evaluate", DESCRIPTION, main_flag="--data")
     trained = load_trained_run(options.run)
     _check_output_paths(options, trained)
     use_threads(trained.config)
@@ -314,6 +314,8 @@ def _evaluate(trained: TrainedRun, selection: Selection, options: Arguments) -> 
             f"Cannot evaluate the classifier on {selection.name}, which has no labels. Pass labeled data, or write "
             "the predictions with --predictions FILE.csv."
         )
+    if trained.network is not None:
+        notice(f"{selection.name} has no labels, so only the pretrained layers can be evaluated.")
     if config.model.units == "bernoulli" and options.scale is not None:
         check_unit_interval(selection.examples, selection.name)
     elif config.model.units == "bernoulli" and options.data is not None:

@@ -84,7 +84,7 @@ def main(arguments: Sequence[str]) -> int:
     if address is None:
         raise UsageError(
             "This folder has no job, so `anabranch status` needs ADDRESS, or a token that has one. Run it where "
-            "`host` or `join` was started, or see `anabranch status -h`."
+            "`host` or `join` was started, once their check has ended, or see `anabranch status -h`."
         )
     relay = find_relay(address, token_file=options.token_file)
     return _print_status(_fetch_from_relay(relay) if relay else _fetch_from_store(address), options)

@@ -84,7 +84,7 @@ def _train_hosted(hosted: HostedSite, arguments: Sequence[str], typed: TrainArgu
         take_result(final, folder)
         note_checkpoint(folder.path)
         hosted.leave_receipt("skipped")
-        announce(f"The job has finished training {process.job_number}, so this site takes its result.")
+        announce(f"The job's training number {process.job_number} is over, so this site takes its result.")
     elif code := _restore_and_train(arguments, options):
         return code
     elif is_served and get_launcher_rank() == 0:

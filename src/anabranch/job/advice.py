@@ -18,7 +18,7 @@ from anabranch.strategies.sync.choice import (
     predict_speed_up,
     predict_step_seconds,
 )
-from anabranch.utils.formatting import format_bit_rate
+from anabranch.utils.formatting import format_bit_rate, format_bytes
 from anabranch.utils.launch_info import HOST, is_hosted
 
 _UNEQUAL_PACE = 0.75
@@ -152,7 +152,8 @@ def explain_slow_link(
     faster = max(exact, alone / _predict_equal_step(auto, choose(auto, given)))
     text = (
         f"With exact steps, these {len(arrivals)} sites are {exact:.2f} times as fast as one machine, since each step "
-        f"of {conditions.step_seconds:.2g} s needs {alone / exact - conditions.step_seconds:.2g} s more for its round."
+        f"of {conditions.step_seconds:.2g} s needs {alone / exact - conditions.step_seconds:.2g} s more to exchange "
+        f"{format_bytes(conditions.count_bytes(choice))} of gradients over the link."
     )
     if faster < _WORTHWHILE * max(1.0, exact):
         return SlowLink(

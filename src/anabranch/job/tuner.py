@@ -158,8 +158,7 @@ class Tuner(Chooser):
             proposal = None
             if len(commit.arrivals) > 1 and sites.membership.processes.rank == 0:
                 reason = self._reason or _explain_cost(self._review.conditions, self._previous)
-                remedy = "" if self._reason else " Without auto, a job keeps exact steps, at a lower speed."
-                announce(f"After step {commit.step:,}, the sites change from exact to local steps, {reason}.{remedy}")
+                announce(f"After step {commit.step:,}, the sites change from exact to local steps, {reason}.")
         self._times = (sites.membership.read_work_time(), sites.membership.waited)
         self._warn_of_different_data()
         self.proposal = self._to_text(proposal) if proposal else self.text or None
@@ -172,6 +171,7 @@ class Tuner(Chooser):
     def _begin_auto(self, commit: Commit) -> None:
         """Choose again, now that the round of `commit` has allowed all that `auto` may do."""
         self._members = set()
+        self._review.has_chosen = False  # The present choice is not yet that of auto.
         self._said = None
         self._consent.remember()
         if self._sites.membership.processes.rank == 0:
@@ -319,13 +319,14 @@ class Tuner(Chooser):
 
     def _report_slow_link(self, commit: Commit) -> None:
         membership = self._sites.membership
-        if not self._consent.is_mine_to_give(commit):
-            return
         conditions = self._review.conditions
         auto = conditions.for_auto(must_be_exact=self._needs_exact)
         if advice := self._slow_link.advise(conditions, auto, self.choice, commit.arrivals):
             membership.gain.silence()  # It would say the same again.
-            announce(f"{advice.text} {self._consent.remedy}" if advice.helps else advice.text)
+            if self._consent.is_mine_to_give(commit):
+                announce(f"{advice.text} {self._consent.remedy}" if advice.helps else advice.text)
+            elif is_hosted():
+                announce(f"{advice.text} Only the host can change that.")
 
     def _warn_of_no_gain(self, commit: Commit) -> None:
         warning = explain_no_gain(self._review.conditions, self.choice, commit.arrivals)

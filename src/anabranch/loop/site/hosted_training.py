@@ -71,7 +71,7 @@ def skip_hosted_training(replica: Spread, final: Final) -> None:
     workers = get_progress(replica).workers
     workers.max(0)  # A slower rank would otherwise take this training for the next.
     if workers.process == 0:
-        announce(f"The job has finished training {process.job_number}, so this site takes its result.")
+        announce(f"The job's training number {process.job_number} is over, so this site takes its result.")
     HostedSite.read().leave_receipt("skipped")
     process.has_trained = True
     process.end_training()

@@ -5,7 +5,8 @@ from typing import Any, NamedTuple
 
 from anabranch.utils.formatting import format_time_span
 
-_LIMITS = "This estimate leaves out their start, and is too high if they share a machine's cores."
+_LIMITS = "This estimate covers only their shared steps, and is too high if they share a machine's cores."
+_ASSUMPTION = "It assumes that a pass on half the examples takes half the time."
 
 
 class Gain(NamedTuple):
@@ -58,5 +59,6 @@ def describe_gain(gain: Gain, *, is_running: bool = False) -> str:
     elif gain.saved > 0 and not is_running:
         time = f"{bound}{time}"
     if is_running:
-        return f"The sites are {comparison}, and have {verb} {time} so far."
-    return f"The sites were {comparison}, and {verb} {time}. {_LIMITS}"
+        return f"The sites are on average {comparison}, and have {verb} {time} so far."
+    assumption = f" {_ASSUMPTION}" if gain.is_bound and gain.saved > 0 else ""
+    return f"The sites were {comparison}, and {verb} {time}. {_LIMITS}{assumption}"

@@ -204,8 +204,9 @@ class _End:
 
 
 def _report(state: State) -> None:
-    sys.stdout.write(f"{json.dumps(asdict(state))}\n")
-    sys.stdout.flush()
+    with suppress(BrokenPipeError):  # The parent has been killed, so the input ends too.
+        sys.stdout.write(f"{json.dumps(asdict(state))}\n")
+        sys.stdout.flush()
 
 
 async def _bind(mode: iroh.RelayMode, secret: str = "") -> iroh.Endpoint:
