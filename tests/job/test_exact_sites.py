@@ -210,9 +210,9 @@ def test_newcomer_gets_the_optimizer_and_replays_the_steps_that_did_not_wait(
     monkeypatch.setattr(state_transfer, "NEAR_SECONDS", -1)
     monkeypatch.setattr(transfer, "send_state", send_slowly)
     first = Loop(make_optimizer, before_step=invite)
-    with pytest.warns(UserWarning, match="so it follows the oldest"):  # Its scheduler has begun at 0.
-        first.run(relay, "0", strategy)
+    first.run(relay, "0", strategy)
     torch.testing.assert_close(finish(futures).state, first.state, rtol=0, atol=0)
+    assert newcomer.scheduler.state_dict() == first.scheduler.state_dict()  # though it was not passed to spread
     assert min(newcomer.batches) == 4
     assert 9 < min(entry["step"] for entry in first.rounds if "1" in entry["contributors"]) < 14
     torch.testing.assert_close(first.state, Loop(make_optimizer).replay(list_whole_batches()).state)
@@ -339,6 +339,15 @@ def test_several_optimizers_share_the_round_of_one_backward_pass(relay, has_two_
 def test_options_that_cannot_survive_a_failure_are_refused(relay, options):
     with pytest.raises(UsageError, match=r"powersgd|overlap"):
         Loop().run(relay, "0", **options)
+
+
+def test_site_with_another_schedule_keeps_its_scheduler_and_follows_the_oldest(relay):
+    loops = [Loop(), Loop()]
+    loops[1].scheduler.end_factor = 0.5
+    with pytest.warns(UserWarning, match="so it follows the oldest"):
+        first = finish(start_all(relay, loops, scheduler=None))
+    torch.testing.assert_close(first.state, Loop().replay(list_whole_batches()).state)
+    assert loops[1].optimizer.param_groups[0]["lr"] == pytest.approx(0.02 * 0.75)
 
 
 def test_log_joins_the_rounds_of_a_long_job_and_loses_none(relay, monkeypatch):

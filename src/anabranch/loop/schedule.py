@@ -78,6 +78,11 @@ class Schedule:
         """Give the scheduler the state that it had at the start."""
         self.load_state_dict(copy.deepcopy(self._initial))
 
+    def replay(self, steps: int) -> None:
+        """Give the scheduler the state that it has after that many `steps`, if the loop advances it in each."""
+        self.rewind()
+        advance_scheduler(self.scheduler, steps * self._pace - self._read_position())
+
     def expect_passes(self) -> None:
         """Assume that the scheduler moves once in each pass, unless more is known."""
         if self.is_per_pass is None:

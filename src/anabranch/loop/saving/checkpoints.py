@@ -14,6 +14,7 @@ from anabranch.backup import format_job
 from anabranch.comm.tensors import hash_tensors
 from anabranch.errors import CheckpointError
 from anabranch.loop.arguments import list_options
+from anabranch.loop.found_schedulers import find_other_schedulers
 from anabranch.loop.loop_arguments import LoopArguments
 from anabranch.loop.progress import LoopProgress
 from anabranch.loop.runner import Runner
@@ -28,7 +29,7 @@ from anabranch.loop.saving.autosave import (
 from anabranch.loop.saving.data_digest import are_other_data, digest_data, hash_generators
 from anabranch.loop.saving.directory import LoopDirectory, is_complete
 from anabranch.loop.saving.retries import list_rates, note_failure
-from anabranch.loop.saving.site_copy import SiteCopy, find_other_schedulers
+from anabranch.loop.saving.site_copy import SiteCopy
 from anabranch.loop.saving.state import MODULE_PREFIX
 from anabranch.loop.setup import Setup
 from anabranch.loop.wrappers import has_newly_loaded_state

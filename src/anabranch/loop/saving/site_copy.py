@@ -1,16 +1,13 @@
 """The checkpoints of a hosted loop that has no `out`, and the rule by which a script's own resumption wins."""
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
 
 from anabranch.hosted.site import HostedSite
-from anabranch.loop.wrappers import find_instances
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_compat import to_local
 
@@ -71,13 +68,3 @@ class SiteCopy(os.PathLike[str]):
             notice("This site's copy of the job is for another number of processes, so it takes the job's state.")
             return False
         return bool(header)
-
-
-def find_other_schedulers(optimizers: Sequence[Optimizer], known: Sequence[object]) -> list[LRScheduler]:
-    """Return the schedulers of the `optimizers` that are neither `known` nor parts of another, in a fixed order."""
-    schedulers = [
-        x for each in optimizers for x in find_instances(LRScheduler) if getattr(x, "optimizer", None) is each
-    ]
-    parts = [part for each in schedulers for value in vars(each).values() if isinstance(value, list) for part in value]
-    ignored = set(map(id, [*parts, *known]))
-    return sorted((each for each in schedulers if id(each) not in ignored), key=lambda each: type(each).__name__)

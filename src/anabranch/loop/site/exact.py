@@ -26,6 +26,7 @@ from anabranch.job.job_steps import Work
 from anabranch.job.site_steps import SiteSteps
 from anabranch.loop.adapters import UserLoop, UserLoopTask
 from anabranch.loop.averages import Averages
+from anabranch.loop.found_schedulers import FoundSchedulers
 from anabranch.loop.scaler import ScalerStep, is_fused
 from anabranch.loop.site.early_buckets import EarlyBuckets, can_send_early
 from anabranch.loop.site.void_step import VoidStep
@@ -108,6 +109,7 @@ class LoopStepper:
         self._loop = loop
         self._flat = flat
         self._optimizers = optimizers
+        self._schedulers = FoundSchedulers(optimizers)
         self._received: Mapping[str, Tensor] | None = None  # the optimizer of another site, until it is adopted
         self._received_weights: Tensor | None = None
         self._first_weights: Tensor | None = None
@@ -354,6 +356,7 @@ class LoopStepper:
             )
 
     def _use_settings(self, settings: Sequence[float]) -> None:
+        self._schedulers.catch_up(self._task.steps, settings)
         for group, slot, value in iter_differences(self._optimizers, settings):
             local_value = slot.read(group)
             earlier = group[slot.key]
