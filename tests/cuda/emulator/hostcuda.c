@@ -109,6 +109,22 @@ int ncclCommInitRankConfig(Comm **out, int size, Id id, int rank) {
   return 0;
 }
 int ncclCommInitRankScalable(Comm **out, int size, int rank, int ids, Id *id) { return ncclCommInitRankConfig(out, size, *id, rank); }
+int ncclCommSplit(Comm *c, int color, int key, Comm **out) {
+  Shared *s = c->shared;
+  struct { int color, key; Id id; } *all[DEVICES];
+  for (int r = 0; r < c->size; r++) all[r] = (void *)s->rows[r];
+  all[c->rank]->color = color, all[c->rank]->key = key, barrier(c);
+  int size = 0, rank = 0;
+  for (int r = 0; r < c->size; r++) if (all[r]->color == color) size++, rank += all[r]->key < key || (all[r]->key == key && r < c->rank);
+  if (color >= 0 && !rank) ncclGetUniqueId(&all[c->rank]->id); else all[c->rank]->id.path[0] = 0;
+  barrier(c);
+  Id id;
+  for (int r = 0; r < c->size; r++) if (all[r]->color == color && all[r]->id.path[0]) id = all[r]->id;
+  barrier(c), *out = 0;
+  return color < 0 ? 0 : ncclCommInitRankConfig(out, size, id, rank);
+}
+int ncclCommUserRank(Comm *c, int *rank) { *rank = c->rank; return 0; }
+int ncclCommCount(Comm *c, int *size) { *size = c->size; return 0; }
 int ncclCommGetAsyncError(Comm *c, int *error) { *error = 0; return 0; }
 const char *ncclGetLastError(void) { return "two ranks use one GPU"; }
 static size_t least(size_t a, size_t b) { return a < b ? a : b; }
@@ -197,4 +213,4 @@ SUCCEED(cudaGetLastError) SUCCEED(cudaPeekAtLastError) SUCCEED(cudaDeviceSynchro
 SUCCEED(cudaStreamQuery) SUCCEED(cudaStreamWaitEvent)
 SUCCEED(cudaEventQuery) SUCCEED(cudaEventSynchronize) SUCCEED(cudaEventDestroy) SUCCEED(cudaStreamDestroy)
 SUCCEED(cudaThreadExchangeStreamCaptureMode) SUCCEED(ncclGroupStart) SUCCEED(ncclGroupEnd) SUCCEED(ncclCommFinalize)
-SUCCEED(ncclCommDestroy) SUCCEED(ncclCommAbort)
+SUCCEED(ncclCommDestroy) SUCCEED(ncclCommAbort) SUCCEED(ncclCommRegister) SUCCEED(ncclCommDeregister)
