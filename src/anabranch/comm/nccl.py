@@ -46,24 +46,32 @@ class DeviceLibrary(NamedTuple):
         name: The library's name in torch.distributed.
         is_available: Function that tells whether torch was built with the library.
         identify: Function that returns an ID of a physical device, which is unique across machines.
-        make_group: Function that creates a group from a store, a rank and the number of ranks. Collective.
+        make_group: Function that creates a group from a store, a rank, the number of ranks and the rank's device.
+            Collective.
     """
 
     name: str
     is_available: Callable[[], bool]
     identify: Callable[[torch.device], str]
-    make_group: Callable[[Store, int, int], DeviceGroup]
+    make_group: Callable[[Store, int, int, torch.device], DeviceGroup]
+
+
+def add_index(device: torch.device) -> torch.device:
+    """Return `device` with the index of the current GPU, unless it has one."""
+    return torch.empty(0, device=device).device
 
 
 def _identify_gpu(device: torch.device) -> str:
     return str(torch.cuda.get_device_properties(device).uuid)  # An index depends on CUDA_VISIBLE_DEVICES.
 
 
-def _make_nccl_group(store: Store, rank: int, size: int) -> DeviceGroup:
+def _make_nccl_group(store: Store, rank: int, size: int, device: torch.device) -> DeviceGroup:
     nccl: Any = dist.ProcessGroupNCCL
     options = nccl.Options()
     set_timeout(options, GLOO_TIMEOUT)  # By default, a rank is killed after ten minutes of waiting for rank 0.
-    group: DeviceGroup = nccl(store, rank, size, options)
+    # The newer class of torch would take the GPU whose number is the rank in this group. The older takes a tensor's.
+    binding = {"device_id": add_index(device)} if nccl is getattr(dist, "ProcessGroupNCCL2", None) else {}
+    group: DeviceGroup = nccl(store, rank, size, options, **binding)
     return group
 
 
@@ -118,7 +126,7 @@ class DeviceGroups:
         """Return the process group of the ranks of `comm`. The first call for each communicator is collective."""
         if comm not in self._groups:
             store = open_store(comm)
-            self._groups[comm] = LIBRARIES[self.device.type].make_group(store, comm.rank, comm.size)
+            self._groups[comm] = LIBRARIES[self.device.type].make_group(store, comm.rank, comm.size, self.device)
             self._created.append((self._groups[comm], store))
         return self._groups[comm]
 

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.nccl import LIBRARIES, find_obstacle, open_store
+from anabranch.comm.nccl import LIBRARIES, add_index, find_obstacle, open_store
 from anabranch.comm.tensors import all_gather_object
 from anabranch.comm.torch.group import INTERFACES
 from anabranch.errors import CommunicationError, UsageError, flag
@@ -29,7 +29,10 @@ def open_worker_mesh(world: Communicator, worker: Communicator, device: torch.de
             f"{flag('parallelism', 'fsdp')} cannot be used, because {obstacle}. Give each process its own GPU."
         )
     backend = "gloo" if device.type == "cpu" else LIBRARIES[device.type].name
-    group = _add_groups(world, worker, backend) if dist.is_initialized() else _start_default_group(worker, backend)
+    if dist.is_initialized():
+        group = _add_groups(world, worker, backend)
+    else:
+        group = _start_default_group(worker, backend, device)
     try:
         worker.barrier()  # If a rank failed while another was still connecting, that one would blame the network.
         # Torch's caches would take a later mesh of the same ranks and name for this one, whose group is then gone.
@@ -56,10 +59,12 @@ def _add_groups(world: Communicator, worker: Communicator, backend: str) -> dist
     return group
 
 
-def _start_default_group(worker: Communicator, backend: str) -> dist.ProcessGroup:
+def _start_default_group(worker: Communicator, backend: str, device: torch.device) -> dist.ProcessGroup:
     store, excepthook = open_store(worker), sys.excepthook
+    # Without torchrun, torch would choose the GPU by the rank in the worker.
+    gpu = add_index(device) if backend == "nccl" else None
     try:
-        dist.init_process_group(backend, store=store, rank=worker.rank, world_size=worker.size)
+        dist.init_process_group(backend, store=store, rank=worker.rank, world_size=worker.size, device_id=gpu)
     except RuntimeError as error:
         raise UsageError(
             f"The processes of a worker cannot connect ({str(error).splitlines()[0]}). Set {INTERFACES} to a network "
