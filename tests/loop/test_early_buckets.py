@@ -187,7 +187,7 @@ def name_tokens(loop):
         (2, "allreduce", {"after_backward": drop_a_gradient}, "SSETSSEE"),
         (2, "allreduce --compress int8", {"after_backward": overflow, "scale": 64}, "SSETEEEE"),
         (2, "allreduce", {"after_backward": name_tokens}, "SSSSSSSS"),
-        (2, "auto --compress int8", {}, "SSSSSEEE"),
+        (2, "auto --compress int8", {}, "SSSSSSEE"),
     ],
 )
 def test_result_has_the_bits_of_a_mean_at_the_step(
