@@ -18,6 +18,7 @@ from anabranch.job import site_steps
 from anabranch.job.tuner import Tuner
 from anabranch.loop import adapters
 from anabranch.loop.arguments import DEFAULT_STRATEGY
+from anabranch.loop.schedule import advance_scheduler
 from anabranch.models import flat
 from anabranch.sites import Membership
 from anabranch.sites.protocol import exchange, state_transfer, transfer
@@ -348,6 +349,34 @@ def test_site_with_another_schedule_keeps_its_scheduler_and_follows_the_oldest(r
         first = finish(start_all(relay, loops, scheduler=None))
     torch.testing.assert_close(first.state, Loop().replay(list_whole_batches()).state)
     assert loops[1].optimizer.param_groups[0]["lr"] == pytest.approx(0.02 * 0.75)
+
+
+def crash_in_step_12(replica):
+    if replica.steps == 11:
+        raise Crash
+
+
+@pytest.mark.parametrize("pace", [1, 2])
+def test_late_scheduler_whose_rate_is_still_right_gives_the_lone_result_after_the_oldest_has_left(relay, pace):
+    def make_loop(position, **options):
+        loop = Loop(**options)
+        loop.scheduler = torch.optim.lr_scheduler.StepLR(loop.optimizer, 20 * pace)
+        advance_scheduler(loop.scheduler, position)
+        loop.optimizer.register_step_post_hook(lambda *_: advance_scheduler(loop.scheduler, pace - 1))
+        return loop
+
+    _, late = start_all(relay, [make_loop(5, before_step=crash_in_step_12), make_loop(0)], scheduler=None)
+    torch.testing.assert_close(finish([late]).state, make_loop(5).replay(list_whole_batches()).state)
+
+
+def test_sites_stop_before_a_step_with_other_rates_than_the_job_has_had(relay):
+    loops = [Loop(before_step=crash_in_step_12), Loop(), Loop()]
+    for loop in loops[1:]:
+        loop.scheduler.end_factor = 0.5
+    for loop, future in zip(loops[1:], start_all(relay, loops, scheduler=None)[1:], strict=True):
+        with pytest.raises(UsageError, match="Step 12 was not taken"):
+            future.result(scale_timeout(60))
+        torch.testing.assert_close(loop.state, Loop().replay(list_whole_batches(11)).state)
 
 
 def test_log_joins_the_rounds_of_a_long_job_and_loses_none(relay, monkeypatch):

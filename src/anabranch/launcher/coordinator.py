@@ -31,7 +31,6 @@ from anabranch.sites import (
     parse_relay_address,
     read_token,
 )
-from anabranch.utils.formatting import format_name_list
 from anabranch.utils.platforms import is_wsl, list_own_addresses, raise_open_file_limit
 
 LOOPBACK = "127.0.0.1"
@@ -202,7 +201,7 @@ def describe_reach(record: JobRecord) -> str:
         reach = f"Only this machine can reach {names}. For others, pass --internet, or --address HOST:{port}."
     else:
         reach = (
-            f"The token works only where port {port} of {format_name_list(hosts)} can be reached. For any other "
+            f"The token works only where port {port} of {' or '.join(hosts)} can be reached. For any other "
             "network, pass --internet."
         )
     return f"{reach} {_describe_wsl_port(str(record.listen).rpartition(':')[2])}" if is_wsl() else reach

@@ -1,7 +1,7 @@
 """The schedulers that a script has not passed to `spread`.
 
 A site that joins late has such a scheduler at its start. It follows the oldest site's rates, but would train with wrong
-ones once that site has left. The pace of the scheduler is unknown, so it is moved only if that gives the job's rates.
+ones once that site has left. So it takes the position of the oldest site's scheduler, if that gives the job's rates.
 """
 
 import copy
@@ -34,25 +34,31 @@ class FoundSchedulers:
     def __init__(self, optimizers: Sequence[Optimizer]) -> None:
         self._optimizers = optimizers
         self._schedules = weakref.WeakKeyDictionary[LRScheduler, Schedule]()  # The script may replace a scheduler.
-        self._has_differed = False
+        self._has_failed = False
         for scheduler in find_other_schedulers(optimizers, ()):
             if not isinstance(scheduler, ReduceLROnPlateau):
                 with suppress(Exception):  # It does not count its steps, or its state cannot be copied.
                     self._schedules[scheduler] = Schedule(weakref.proxy(scheduler))
 
-    def catch_up(self, steps: int, settings: Sequence[float]) -> None:
-        """Move the schedulers to that many `steps`, if the optimizers then have the job's encoded `settings`."""
-        has_differed = self._has_differed
-        self._has_differed = self._differs(settings)
-        if has_differed or not (self._has_differed and self._schedules):  # An attempt repeats the whole schedule.
+    def read_position(self) -> int:
+        """Return the number of steps that the first scheduler has taken, or 0 if there is none."""
+        return next((each.read_position() for each in self._schedules.values()), 0)
+
+    def catch_up(self, position: int, settings: Sequence[float]) -> None:
+        """Move the schedulers to `position`, if the optimizers then have the job's encoded `settings`."""
+        if position == self.read_position():
+            self._has_failed = False
             return
+        if self._has_failed:  # An attempt repeats the whole schedule.
+            return
+        self._has_failed = True
         groups = [(group, dict(group)) for each in self._optimizers for group in each.param_groups]
         states = [(each, copy.deepcopy(each.state_dict())) for each in self._schedules]
-        with suppress(Exception):  # A scheduler that steps once in an epoch may have no rate for so many steps.
+        with suppress(Exception):  # A shorter schedule may have no rate for that position.
             for schedule in self._schedules.values():
-                schedule.replay(steps)
-            self._has_differed = self._differs(settings)
-        if self._has_differed:
+                schedule.replay(position)
+            self._has_failed = self._differs(settings)
+        if self._has_failed:
             for scheduler, state in states:
                 scheduler.load_state_dict(state)
             for group, values in groups:

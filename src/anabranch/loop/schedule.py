@@ -49,7 +49,7 @@ class Schedule:
         self._before_jump: dict[str, Any] | None = None
         self._checked = 0
         self._is_confirmed = False
-        self._position = self._read_position()
+        self._position = self.read_position()
         self._has_moved = False
 
     @property
@@ -81,7 +81,7 @@ class Schedule:
     def replay(self, steps: int) -> None:
         """Give the scheduler the state that it has after that many `steps`, if the loop advances it in each."""
         self.rewind()
-        advance_scheduler(self.scheduler, steps * self._pace - self._read_position())
+        advance_scheduler(self.scheduler, steps * self._pace - self.read_position())
 
     def expect_passes(self) -> None:
         """Assume that the scheduler moves once in each pass, unless more is known."""
@@ -93,9 +93,9 @@ class Schedule:
     @contextmanager
     def watching_batch(self) -> Iterator[None]:
         """Find out whether the loop advances the scheduler while it trains on a batch."""
-        position = self._read_position() if self.is_per_pass and self._follows else None
+        position = self.read_position() if self.is_per_pass and self._follows else None
         yield
-        if position is not None and position != self._read_position():
+        if position is not None and position != self.read_position():
             self.is_per_pass = False
 
     def follow(self, steps: int) -> None:
@@ -111,16 +111,16 @@ class Schedule:
             self._check_pace()
             return
         self._before_jump = self._before_jump or copy.deepcopy(self.state_dict())
-        if self._read_position() > steps * self._pace:
+        if self.read_position() > steps * self._pace:
             self.rewind()
             self._steps = steps
-        advance_scheduler(self.scheduler, steps * self._pace - self._read_position())
-        self._position = self._read_position()
+        advance_scheduler(self.scheduler, steps * self._pace - self.read_position())
+        self._position = self.read_position()
 
     def _check_pace(self) -> None:
         if self._is_confirmed:
             return
-        position = self._read_position()
+        position = self.read_position()
         has_moved = position != self._position
         self._is_confirmed = has_moved and self._has_moved
         self._has_moved = has_moved
@@ -133,7 +133,8 @@ class Schedule:
                 "wrong learning rate. Advance it in each step, or take the epochs from replica.prepare."
             )
 
-    def _read_position(self) -> int:
+    def read_position(self) -> int:
+        """Return the number of steps that the scheduler has taken."""
         state = self.scheduler.state_dict()
         if "last_epoch" not in state:  # ChainedScheduler keeps no count of its own.
             state = state.get(INNER_SCHEDULERS, [{}])[0]

@@ -118,7 +118,7 @@ class LoopStepper:
         self._result: tuple[Tensor | None, StepNotes] = (None, StepNotes())
         self._is_undefined_mean = False  # whether NaNs stand for it, since no site's gradient has travelled
         self._is_counted = False
-        self._has_reported = False
+        self._has_differed = False  # whether the loop's settings have ever been other than the job's
         self.scaler: Any = None
         self.is_spare = False
         self.is_outdated = False
@@ -296,7 +296,8 @@ class LoopStepper:
         self.is_outdated = False
         overflow = self._sites.membership.processes.any(loop.overflow and self._is_counted)
         unused = [index for index, is_used in enumerate(loop.used) if not is_used]
-        settings = [*encode_settings(self._optimizers), self.scaler.get_scale() if self.scaler else 0.0]
+        scale = self.scaler.get_scale() if self.scaler else 0.0
+        settings = [*encode_settings(self._optimizers), self._schedulers.read_position(), self._has_differed, scale]
         overlap_seconds = self.early.end_passes()
         is_lasting = loop.in_place or self._flat.weights.is_cpu
         return Contribution(
@@ -356,18 +357,25 @@ class LoopStepper:
             )
 
     def _use_settings(self, settings: Sequence[float]) -> None:
-        self._schedulers.catch_up(self._task.steps, settings)
+        *settings, position, has_oldest_differed = settings
+        if has_oldest_differed and self._sites.steps.share is not None:  # Added batches have no lone result to keep.
+            raise UsageError(
+                f"Step {self._task.steps + 1:,} was not taken, because the site whose learning rates the job followed "
+                "has left, and the next one has had other rates. Give all sites the same settings, derive any rate "
+                "that the loop sets from replica.steps, and start the job again."
+            )
+        self._schedulers.catch_up(int(position), settings)
         for group, slot, value in iter_differences(self._optimizers, settings):
             local_value = slot.read(group)
             earlier = group[slot.key]
             slot.write(group, value)
             self._own_settings.append((group, slot.key, earlier, group[slot.key]))
-            if self._is_counted and not (self._has_reported or math.isclose(local_value, value, rel_tol=1e-6)):
-                self._has_reported = True
+            if self._is_counted and not (self._has_differed or math.isclose(local_value, value, rel_tol=1e-6)):
+                self._has_differed = True
                 notice(
                     f"At step {self._task.steps + 1:,}, this site has {slot}={local_value:.4g}. All sites must take "
                     f"the same step, so it follows the oldest, which has {value:.4g}. Give all the same settings, "
-                    "and pass the scheduler to spread."
+                    "and derive any rate that the loop sets from replica.steps."
                 )
 
     def restore_settings(self) -> None:

@@ -94,8 +94,8 @@ class SiteGenerators:
         if seeds and not is_by_launcher and membership.processes.rank == 0:
             advice = "" if self._is_trainer or is_late else _LOOP_ADVICE
             announce(
-                f"Another site has the same random seed ({format_name_list([*seeds])}). This one has mixed its name "
-                f"into the seed, so that it has its own noise, dropout and augmentation.{advice}"
+                f"Another site has the same random seed ({format_name_list([*seeds])}), as is usual. This one draws "
+                f"its own dropout and augmentation, if it has any, so that the examples do not share theirs.{advice}"
             )
 
     def keep_apart(self, step: int) -> None:

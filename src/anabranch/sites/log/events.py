@@ -13,7 +13,7 @@ from typing import Any, ClassVar, NewType
 
 from anabranch.sites.log.verdicts import Arrival, parse_arrival
 
-PROTOCOL = 9
+PROTOCOL = 10
 """The version of the protocol. Sites and relays with different versions refuse each other."""
 
 # Sites compare the reasons that others have sent with these texts, so they are part of the protocol.

@@ -17,7 +17,6 @@ from anabranch.sites.transport.relay.tokens import (
     read_token,
 )
 from anabranch.sites.transport.tunnel.control import describe_lost_relay, find_site_tunnel, open_site_tunnel
-from anabranch.utils.formatting import format_name_list
 
 _ANSWER_SECONDS = 8.0
 _HEAD_START_SECONDS = 2.0
@@ -76,7 +75,7 @@ async def race_addresses(token: Token) -> str:
         for each in tasks:
             each.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-    hosts = format_name_list([relay.host for relay in relays])
+    hosts = " or ".join(relay.host for relay in relays)
     causes = {each.cause: each for each in failures}
     remedy = (
         "If its job has finished, it has ended. Otherwise check that `anabranch host` runs, and that its firewall "
