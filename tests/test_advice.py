@@ -97,9 +97,9 @@ def find_recommended(entry_point):
 
 
 @cache
-def list_flags(command):
+def list_flags(command, *form):
     with pytest.raises(HelpRequest) as request:
-        importlib.import_module(f"anabranch.cli.{command}").main(["--help"])
+        importlib.import_module(f"anabranch.cli.{command}").main(["--help", *form])
     return {f"--{prefix}{option.name}" for option in request.value.options for prefix in ("", "no-")} | {"--help"}
 
 
@@ -139,7 +139,7 @@ def test_recommended_arguments_exist_in_the_function(name):
 
 @pytest.mark.slow
 def test_flags_that_messages_spell_out_exist_in_some_command():
-    known = FOREIGN_FLAGS.union(*map(list_flags, COMMANDS), {"--version", "--lr"})
+    known = FOREIGN_FLAGS.union(*map(list_flags, COMMANDS), list_flags("join", "--"), {"--version", "--lr"})
     unknown = set()
     for module, tree in parse_source().items():
         docstrings = {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Expr)}
