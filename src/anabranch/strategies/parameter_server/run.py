@@ -65,8 +65,9 @@ def run_one_sided(task: Task, comm: Communicator, plan: Plan, work: Work) -> Ite
         shape = range(comm.size), len(shards.pieces)
         replica = Replica(task, transport, comm, *shape, overlap=plan.overlaps(comm.size), clip_norm=plan.clip_norm)
         for step in work(task, replica):
-            if tracker:
-                tracker.update_totals(*transport.read_totals())
+            # The last epoch ends below, so that its evaluation includes the pushes that are still on their way.
+            if tracker and (progress := transport.read_totals())[0] < task.shard.total * task.stopping.limit:
+                tracker.update_totals(*progress)
                 if tracker.stop:
                     transport.request_stop(tracker.stop)
             yield step
