@@ -36,7 +36,7 @@ from harness.results import Results
 from harness.rig import add_rig_option
 from harness.sites import Hosts, open_hosts
 
-_PLAIN_STEPS = 6  # of one machine and of DDP, which are steady from their third
+_PLAIN_STEPS = 6  # of one machine, of DDP and of steps of a minute, which are steady from their third
 _CHECK_STEPS = 20  # The check of `host` should take no longer than a run of these.
 _SETTLED_STEPS = {"allreduce": 10, "auto": 14, "": 14}
 
@@ -133,7 +133,7 @@ def measure_row(name: str, options: argparse.Namespace) -> Measured:
     alone = get("one machine", job._replace(steps=_PLAIN_STEPS), None, 0, 0)["seconds"]
     shared = []
     for repeat in range(options.repeats):
-        settled = _SETTLED_STEPS[row.strategy.partition(" ")[0]]
+        settled = _PLAIN_STEPS if name == "uncompressed-20" else _SETTLED_STEPS[row.strategy.partition(" ")[0]]
         steps = options.steps if row.strategy == "auto" and not repeat else settled
         shared.append(get("sites", job._replace(steps=min(steps, options.steps)), row, row.mbit, repeat))
     choices = " or ".join(dict.fromkeys(" then ".join(each["choices"]) for each in shared))
