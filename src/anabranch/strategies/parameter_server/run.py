@@ -64,22 +64,15 @@ def run_one_sided(task: Task, comm: Communicator, plan: Plan, work: Work) -> Ite
     ):
         shape = range(comm.size), len(shards.pieces)
         replica = Replica(task, transport, comm, *shape, overlap=plan.overlaps(comm.size), clip_norm=plan.clip_norm)
-        last_totals = None  # The last epoch ends below, so that its evaluation sees the pushes on their way.
         for step in work(task, replica):
-            if tracker and not last_totals:
-                totals = transport.read_totals()
-                if totals[0] >= task.shard.total * task.stopping.limit:
-                    last_totals = totals
-                else:
-                    tracker.update_totals(*totals)
+            if tracker:
+                tracker.update_totals(*transport.read_totals())
                 if tracker.stop:
                     transport.request_stop(tracker.stop)
             yield step
         replica.end()
         comm.barrier()
         if tracker:
-            if last_totals:
-                tracker.update_totals(*last_totals)
             tracker.update_totals(*transport.read_totals())
         transport.snapshot(global_weights, squares)
         comm.barrier()
