@@ -10,9 +10,8 @@ from harness.candidate import ROOT
 
 CONSTRAINTS = ROOT.parent / "constraints.txt"
 CACHE = Path.home() / ".cache" / "anabranch-benchmarks"
-TORCH = "torch==2.13.0"
 TORCHFT = ("torchft==0.2.0", "opentelemetry-exporter-otlp-proto-http==1.39.1", "opentelemetry-sdk==1.39.1")
-FLOWER = "flwr==1.42.0"
+FLOWER = "flwr==1.47.0"
 DONE = "installed"  # marker file of a complete environment
 
 
@@ -42,7 +41,7 @@ PEERS = (
         "scikit-learn",
         "sklearn_rbm.py",
         "scikit-learn",
-        ("1.9.1",),
+        ("1.10.0",),
         torch=False,
         note="persistent chains (SML); no momentum, no weight cost; batches in the order of the data",
     ),
@@ -148,7 +147,7 @@ def _install(peer: Peer, version: str, home: Path, python: str, torch_index: str
     requirement = f"{peer.package}=={version}"
     _run([*pip, "--dry-run", "--no-deps", requirement])  # Fail before the large torch download.
     if peer.torch:
-        _run([*pip, *(["--index-url", torch_index] if torch_index else []), TORCH])
+        _run([*pip, *(["--index-url", torch_index] if torch_index else []), "torch"])
     _run([*pip, requirement])
     (home / DONE).touch()
 

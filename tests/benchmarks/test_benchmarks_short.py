@@ -69,7 +69,7 @@ def test_estimators_benchmark_reports_speed_up_over_sklearn(tmp_path: Path) -> N
 
 def test_benchmark_reports_a_missing_competitor_library_and_still_runs_the_others(tmp_path: Path) -> None:
     version = f"py{sys.version_info[0]}.{sys.version_info[1]}"
-    for peer in ("scikit-learn-1.9.1", "rbms-0.6.0"):
+    for peer in ("scikit-learn-1.10.0", "rbms-0.6.0"):
         pretend_to_install(tmp_path / f"{peer}-{version}")
     options = ["--data", "digits", "--hidden", "50", "--peers", "scikit-learn", "rbms"]
     content = run("speed/cd_throughput", tmp_path, *options, "--environments", str(tmp_path))

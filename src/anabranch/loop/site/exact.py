@@ -360,9 +360,9 @@ class LoopStepper:
         *settings, position, has_oldest_differed = settings
         if has_oldest_differed and self._sites.steps.share is not None:  # Added batches have no lone result to keep.
             raise UsageError(
-                f"Step {self._task.steps + 1:,} was not taken, because the site whose learning rates the job followed "
-                "has left, and the next one has had other rates. Give all sites the same settings, derive any rate "
-                "that the loop sets from replica.steps, and start the job again."
+                f"Step {self._task.steps + 1:,} was not taken, because the oldest site has left, and the next one's "
+                "optimizer has had other settings, such as the learning rate. Give all sites the same settings, derive "
+                "any that the loop changes from replica.steps, and start the job again."
             )
         self._schedulers.catch_up(int(position), settings)
         for group, slot, value in iter_differences(self._optimizers, settings):
@@ -375,7 +375,7 @@ class LoopStepper:
                 notice(
                     f"At step {self._task.steps + 1:,}, this site has {slot}={local_value:.4g}. All sites must take "
                     f"the same step, so it follows the oldest, which has {value:.4g}. Give all the same settings, "
-                    "and derive any rate that the loop sets from replica.steps."
+                    "and derive any that the loop changes from replica.steps."
                 )
 
     def restore_settings(self) -> None:
