@@ -51,7 +51,7 @@ MODELS = {"lora": "distilbert/distilgpt2", "vision": "facebook/dinov2-small", "s
 RATES = {"lora": 0.008, "vision": 1.25e-5, "small": 0.002}
 STEPS = {"lora": 40, "vision": 40, "small": 120}
 LENGTHS = {"lora": 32, "small": 128}
-VARIANTS = {"DDP": ((32,), (16,)), "torchft": ((4, 0), (4, 1), (8, 4)), "Flower": ((2,), (4,), (8,))}
+VARIANTS = {"DDP": ((16,), (32,)), "torchft": ((8, 4), (4, 1), (4, 0)), "Flower": ((8,), (4,), (2,))}
 TEST_WINDOWS, PIXELS, TEST_IMAGES = 128, 56, 1000
 _CLEARLY_FASTER = 1.05
 
@@ -191,7 +191,7 @@ def main() -> None:
     parser.add_argument("--tasks", nargs="+", choices=list(MODELS), default=["lora", "vision"])
     parser.add_argument("--strategy", default="auto", help="That of `anabranch host`. Default: auto.")
     parser.add_argument("--peers", nargs="+", choices=list(VARIANTS), default=[])
-    parser.add_argument("--first-variant", action="store_true", help="Do not try a peer's other variants.")
+    parser.add_argument("--first-variant", action="store_true", help="Run only the variant that sends least.")
     parser.add_argument("--model", help="Another pretrained model for one task.")
     parser.add_argument("--steps", type=int, help="For torchft and Flower, it must be a multiple of 8.")
     parser.add_argument("--rate", type=float, help="The learning rate, which is then not tuned.")
