@@ -114,7 +114,13 @@ def environment(peer: Peer, folder: Path, python: str = sys.executable, torch_in
 
 def install_torchft() -> Path:
     """Return a cached directory for PYTHONPATH that holds torchft, which then uses this environment's torch."""
-    return _install_beside(TORCHFT[0], TORCHFT[1:], ("--no-deps", TORCHFT[0]))
+    try:
+        return _install_beside(TORCHFT[0], TORCHFT[1:], ("--no-deps", TORCHFT[0]))
+    except subprocess.CalledProcessError as error:
+        raise SystemExit(
+            f"{error.stderr}\ntorchft could not be installed. Without a wheel for this Python, pip builds it with "
+            "cargo and protoc. Install those, or leave torchft out, as --help shows."
+        ) from error
 
 
 def install_flower() -> Path:

@@ -86,17 +86,19 @@ def main() -> None:
     parser.add_argument(
         "--widths", type=int, nargs="+", default=[32, 256], help="Of the square matrix that is trained."
     )
+    parser.add_argument("--libraries", nargs="+", choices=[OURS, "torchft"], default=[OURS, "torchft"])
     options = parser.parse_args()
     if not options.rig:
         parser.error("Only an emulated link has a round trip to measure. Pass --rig, as root.")
-    sys.path.append(str(install_torchft()))
+    if "torchft" in options.libraries:
+        sys.path.append(str(install_torchft()))
     print(
         "| | gradient, kB | wait, ms | of which its bytes | round trips beside those |", "|---|" + "---:|" * 4, sep="\n"
     )
     for width in options.widths:
         size = 4 * width**2
         sending = 8 * size / options.mbit / 1e3
-        for library in (OURS, "torchft"):
+        for library in options.libraries:
             wait = 1e3 * measure(library, width, options)
             trips = (wait - sending) / (2 * options.delay_ms)
             print(f"| {library} | {size / 1e3:.0f} | {wait:.0f} | {sending:.0f} | {trips:.2f} |", flush=True)
