@@ -4,6 +4,7 @@ import shutil
 import subprocess
 import sys
 from dataclasses import dataclass
+from importlib import metadata
 from pathlib import Path
 
 from harness.candidate import ROOT
@@ -125,7 +126,8 @@ def install_torchft() -> Path:
 
 def install_flower() -> Path:
     """Return a cached directory for PYTHONPATH that holds Flower."""
-    return _install_beside(FLOWER, (FLOWER,))
+    # This directory hides the environment's packages, and Numba refuses a NumPy that is newer than it knows.
+    return _install_beside(FLOWER, (FLOWER, f"numpy=={metadata.version('numpy')}"))
 
 
 def _install_beside(requirement: str, *calls: tuple[str, ...]) -> Path:
