@@ -23,8 +23,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.nn.parallel import DistributedDataParallel
 
 import anabranch
-from anabranch.job import exact_steps as exact
-from anabranch.job.elastic_group import ElasticGroup
+from anabranch.job.exact_steps import ExactSteps
 from anabranch.models.llama import Transformer, TransformerShape
 from anabranch.optim.muon import orthogonalize
 from harness.flower_site import join_flower
@@ -162,15 +161,15 @@ class _Clock(anabranch.Callback):
 
         The pace includes the optimizer, as at one site. That runs after the round, and so shortens the next sleep.
         """
-        average = exact.average_gradient
+        average = ExactSteps.average
 
-        def sleep_and_average(sites: ElasticGroup, own: Any, *arguments: Any) -> Any:
+        def sleep_and_average(steps: ExactSteps, own: Any) -> Any:
             self._sleep(own.examples)
-            result = average(sites, own, *arguments)
+            result = average(steps, own)
             self._round_ended = time.monotonic()
             return result
 
-        exact.average_gradient = sleep_and_average
+        ExactSteps.average = sleep_and_average
 
     def _begin_step(self, *_: object) -> None:
         self._began = time.monotonic() - self._optimizer_seconds

@@ -47,6 +47,13 @@ def test_time_to_loss_has_a_row_for_each_candidate_and_keeps_its_results(mode, s
     assert output.endswith(run("sites/time_to_loss.py", *options))
 
 
+def test_paced_sites_keep_the_loss_of_one_in_exact_steps(tmp_path):
+    options = ["--quick", "--paced", "--only-muon", "--sites", "2", "--steps", "4", "--batch-seconds", "0.2"]
+    output = run("sites/time_to_loss.py", *options, "--out", tmp_path)
+    alone, shared = map(float, re.findall(r"4 steps: a loss of ([\d.]+)", output)[:2])
+    assert shared == pytest.approx(alone, rel=1e-2)
+
+
 def test_fine_tuning_times_the_whole_command_and_exact_steps_get_the_loss_of_one_site(tmp_path):
     options = ["--tasks", "small", "--steps", "3", "--rate", "0.002", "--seeds", "1", "--no-check", "--out", tmp_path]
     options += ["--model", "", "--strategy", "allreduce", "--peers", "DDP", "--first-variant"]
