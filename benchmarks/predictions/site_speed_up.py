@@ -34,14 +34,11 @@ class Measured(NamedTuple):
 
 
 JOBS = {
-    "LoRA, 20 Mbit/s": Measured(DISTILGPT2, "adamw", 120, 16, 16, [3.05] * 2, 20, 100, 244.2, (3.527, 3.506)),
-    "LoRA, 1 Gbit/s": Measured(DISTILGPT2, "adamw", 120, 16, 16, [3.05] * 2, 1000, 1, 226.5, (3.528, 3.506)),
-    "Muon, two": Measured(SPLIT_MODEL, "muon", 160, 48, 24, [0.136] * 2, 20, 100, 27.5, (1.378, 1.345)),
-    "AdamW, two": Measured(SPLIT_MODEL, "adamw", 160, 48, 48, [0.228] * 2, 20, 100, 23.4, (1.925, 1.831)),
-    "paced, two unequal": Measured(SMALL_MODEL, "muon", 240, 48, 24, [1.02, 2.04], 0.93, 100, 344.0, (1.655, 1.630)),
-    "paced, four": Measured(SMALL_MODEL, "muon", 240, 48, 12, [0.53] * 4, 0.93, 100, 139.0, (1.725, 1.632)),
-    "paced, eight": Measured(SMALL_MODEL, "muon", 240, 48, 6, [0.285] * 8, 0.93, 100, 92.0, (1.871, 1.632)),
-    "paced, eight, exact": Measured(SMALL_MODEL, "muon", 160, 48, 6, [0.57] * 8, 20, 40, 127.5, (1.750, 1.736)),
+    "LoRA, two": Measured(DISTILGPT2, "adamw", 120, 16, 16, [3.24] * 2, 20, 100, 256.2, (3.517, 3.523)),
+    "Muon, two": Measured(SPLIT_MODEL, "muon", 160, 48, 48, [0.222] * 2, 20, 100, 25.5, (1.383, 1.344)),
+    "AdamW, two": Measured(SPLIT_MODEL, "adamw", 160, 48, 48, [0.214] * 2, 20, 100, 22.6, (1.928, 1.831)),
+    "paced, four": Measured(SMALL_MODEL, "muon", 240, 48, 12, [0.53] * 4, 0.93, 100, 141.4, (1.717, 1.632)),
+    "paced, eight": Measured(SMALL_MODEL, "muon", 240, 48, 6, [0.285] * 8, 0.93, 100, 97.1, (1.859, 1.632)),
 }
 
 

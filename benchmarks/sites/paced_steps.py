@@ -153,10 +153,10 @@ def format_row(row: Row, measured: Measured, has_rig: bool) -> str:
 
 
 def draw(measured: dict[str, Measured], path: Path) -> None:
-    """Draw the speed-ups of one job on several links. The default may lack some of them."""
+    """Draw the speed-ups of one job on several links."""
     medians = {name: statistics.median(each.ratios) for name, each in measured.items()}
     speedups = {
-        "default: the result of one machine": [medians.get(name) for name in _CHARTED.values()],
+        "default: the result of one machine": [medians[name] for name in _CHARTED.values()],
         "--strategy auto: a close result": [medians[name] for name in _CHARTED],
     }
     speedups |= {title: [measured[name].ddp[title] for name in _CHARTED] for title in _DDP}
@@ -165,12 +165,7 @@ def draw(measured: dict[str, Measured], path: Path) -> None:
         axes = figure.subplots()
         for index, ((title, values), color) in enumerate(zip(speedups.items(), colors, strict=True)):
             places = [number + 0.21 * (index - 1.5) for number in range(len(values))]
-            axes.bar(places, [value or 0 for value in values], 0.19, color=color, label=title)
-            for place, value in zip(places, values, strict=True):
-                if value is None:
-                    axes.text(place, 0.04, "not measured", ha="center", rotation=90, color=BLUE, fontsize="small")
-                else:
-                    axes.text(place, value + 0.04, f"{value:.2f}", ha="center")
+            axes.bar_label(axes.bar(places, values, 0.19, color=color, label=title), fmt="%.2f", padding=2)
         axes.axhline(1, color="black", linewidth=0.8, linestyle=":", zorder=0)
         labels = [f"{ROWS[name].mbit:,.0f} Mbit/s\n(auto: {measured[name].choices})" for name in _CHARTED]
         axes.set_xticks(range(len(labels)), labels)
@@ -229,7 +224,7 @@ def main() -> None:
         print("|---|---:|---:|---|---|---:|---:|", *lines, sep="\n")
         return
     measured = {name: measure_row(name, options) for name in options.rows}
-    if options.rig and options.ddp and measured.keys() >= set(_CHARTED):
+    if options.rig and options.ddp and measured.keys() >= {*_CHARTED, *_CHARTED.values()}:
         draw(measured, options.out / "paced.png")
     lines = [format_row(ROWS[name], each, bool(options.rig)) for name, each in measured.items()]
     print("\n| paced job | Mbit/s | Anabranch (range) | choice | DDP | DDP in bfloat16 |")
