@@ -56,6 +56,7 @@ def compare_wide_area(row: Row) -> Comparisons:
     options |= {"bandwidth": f"{row['bandwidth_mbit']}Mbit/s", "latency": f"{row['latency_ms']}ms"}
     options |= {"sequence_length": int(row["sequence_length"]), "global_batch": batch, "steps": 100_000}
     options |= {"step_seconds": compute, "step_batch_size": batch // gpus}
+    options["coordinator"] = "localhost:29400"  # The direct path, since no published run has a relay.
     plan = anabranch.plan(row["model"], "h100", strategies=[row["strategy"]], **options)
     waiting = plan.rows[0].step_seconds - plan.compute_seconds
     low, high = (seconds * (compute + waiting) / plan.rows[0].step_seconds for seconds in plan.rows[0].step_range)

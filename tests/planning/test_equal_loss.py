@@ -57,6 +57,12 @@ def test_memory_and_steps_of_dense_models_match_published_runs(script):
         )
 
 
+def test_steps_between_sites_match_published_runs(script):
+    scores = script.score(script.read_rows(script.FOLDER / "wide_area.csv"), script.compare_wide_area)
+    for kind in ("internet", "simulated", "throttled"):
+        assert median(abs(each.value) for each in scores["step time", kind]) <= 0.16
+
+
 def test_extra_tokens_make_up_for_the_penalty_under_the_scaling_law():
     def loss(tokens):
         return 1.8172 + 482.01 / 1e9**0.3478 + 2085.43 / tokens**0.3658
