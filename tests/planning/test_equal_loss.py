@@ -57,6 +57,7 @@ def test_memory_and_steps_of_dense_models_match_published_runs(script):
         )
 
 
+@pytest.mark.full_only
 def test_steps_between_sites_match_published_runs(script):
     scores = script.score(script.read_rows(script.FOLDER / "wide_area.csv"), script.compare_wide_area)
     for kind in ("internet", "simulated", "throttled"):
