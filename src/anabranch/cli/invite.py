@@ -20,7 +20,6 @@ from anabranch.utils.formatting import shell_quote
 from anabranch.utils.launch_info import HOST
 from anabranch.utils.notices import notice
 from anabranch.utils.platforms import make_file_private
-from anabranch.utils.status import announce
 
 DESCRIPTION = """\
 The token is printed once, and the coordinator keeps only its hash. Send it as you would a password. It works at once,
@@ -57,8 +56,6 @@ def main(arguments: Sequence[str]) -> int:
     check_name(options.name)
     address = None if options.address is None else check_address(options.address)
     token = _invite_for_all_jobs(options, address) if options.lasting else _invite(options, address)
-    if options.lasting and sys.stdout.isatty():
-        announce(f"For all jobs of this folder, {options.name} runs `anabranch join` with this token. Keep it secret.")
     make_file_private(sys.stdout)
     try:
         sys.stdout.write(f"{token.reveal()}\n")
