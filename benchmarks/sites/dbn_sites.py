@@ -50,11 +50,11 @@ def main() -> None:
     parser.add_argument("--mbit", type=float, default=100)
     parser.add_argument("--delay-ms", type=float, default=20, help="One-way delay. Default: 20.")
     parser.add_argument("--out", type=Path, help="Directory in which the runs are kept.")
-    parser.epilog = "Any other flags go to `anabranch train`."
-    options, flags = parser.parse_known_args()
+    parser.add_argument("flags", nargs="*", help="Options for `anabranch train`, after `--`.")
+    options = parser.parse_args()
     with open_hosts(2, options.rig, options.mbit, options.delay_ms, options.out, is_relayed=True) as hosts:
         hosts.start_coordinator()
-        two, one = (run(hosts, sites, flags) for sites in (2, 1))
+        two, one = (run(hosts, sites, options.flags) for sites in (2, 1))
     layers = {x["task"]: (x["seconds"], y["seconds"]) for x, y in zip(one["tasks"], two["tasks"], strict=False)}
     layers["pretraining"] = tuple(map(sum, zip(*layers.values(), strict=True)))
     print("| seconds | one host | two hosts | speed-up |\n|---|---:|---:|---:|")
