@@ -486,7 +486,9 @@ def test_newcomer_that_cannot_catch_up_learns_the_bandwidth_that_it_needs(coordi
     is_over = False
     first = start(train, coordinator, 0, steps=10**6, min_sites=1, before_step=lambda _: is_over and crash(_))
     wait_for_job(coordinator)
-    with pytest.raises(CommunicationError, match=r"cannot catch up with the rounds, which takes more than .*bit/s"):
+    with pytest.raises(
+        CommunicationError, match=r"cannot catch up with the rounds, which takes more than .*bit/s.*start.sites"
+    ):
         train(coordinator, 1, min_sites=1)
     is_over = True
     with pytest.raises(Crash):

@@ -10,6 +10,7 @@ from anabranch.sites.log.job import Commit
 from anabranch.sites.log.pace import describe_balance
 from anabranch.sites.log.verdicts import Arrival
 from anabranch.sites.monitoring.gain_meter import GainMeter
+from anabranch.sites.monitoring.monitor import format_times
 from anabranch.utils import own_time
 
 
@@ -139,13 +140,27 @@ def test_gain_of_a_short_job_is_not_rounded_to_nothing(saved, words):
         ("a", {"a": (16, 1.0), "b": (8, 1.0)}, [1.0] * 17, "The other sites make the job slower"),
         ("c", {"a": (12, 0.8), "b": (11, 0.8), "c": (1, 1.1)}, [0.0] * 30, "its step takes longer than the others"),
         ("b", {"a": (16, 1.0), "b": (8, 1.0)}, [0.0] * 20 + [25.0], ""),
+        ("b", {"a": (16, 1.0), "b": (8, 1.0)}, [6.0] * 9, ""),
     ],
-    ids=["slow link", "slow link at the fastest", "slow third site", "one stall"],
+    ids=["slow link", "slow link at the fastest", "slow third site", "one stall", "still choosing"],
 )
 def test_site_that_makes_the_job_slower_is_warned_once_within_a_minute(site, steps, waits, warning):
     meter, _ = measure(site, steps, waits)
     text = meter.take_warning()
     assert (warning in text, bool(text), meter.take_warning()) == (True, bool(warning), "")
+
+
+def test_late_site_says_since_when_it_counts_the_shares():
+    _, log = measure("b", {"a": (16, 1.0), "b": (8, 1.0)}, [0.0] * 5)
+    assert describe_balance([{"kind": "join", "step": 9}, *log], "tokens").startswith(
+        "Shares of the tokens since step 9:"
+    )
+
+
+@pytest.mark.parametrize(("saved", "strategy"), [(-4, "allreduce"), (4, "allreduce"), (-4, "auto")])
+def test_status_names_auto_only_if_exact_steps_lose_time(saved, strategy):
+    status = {"state": "running", "gain": Gain(10, saved, "a")._asdict(), "options": {"strategy": strategy}}
+    assert ("--strategy auto" in format_times(status)) == (saved < 0 and strategy != "auto")
 
 
 def test_two_sites_are_never_said_to_be_more_than_twice_as_fast():

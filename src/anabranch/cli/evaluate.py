@@ -315,7 +315,7 @@ def _evaluate(trained: TrainedRun, selection: Selection, options: Arguments) -> 
             "the predictions with --predictions FILE.csv."
         )
     if trained.network is not None:
-        notice(f"{selection.name} has no labels, so only the pretrained layers can be evaluated.")
+        notice("The examples have no labels, so only the pretrained layers can be evaluated.")
     if config.model.units == "bernoulli" and options.scale is not None:
         check_unit_interval(selection.examples, selection.name)
     elif config.model.units == "bernoulli" and options.data is not None:

@@ -746,7 +746,7 @@ class SplitFeed(Feed):
         """Print the site's share and the job's gain if that share has changed, but at most once in a minute."""
         count = len(self.share.positions)
         is_due = count != self._reported_count and time.monotonic() > self._reported_at + _REPORT_SECONDS
-        if not (self._sites and self.recipe and is_due):
+        if not (self._sites and self.recipe and is_due and self.share.fraction < 1):
             return
         self._reported_count = count
         self._reported_at = time.monotonic()

@@ -294,8 +294,8 @@ class Tuner(Chooser):
 
     def _report(self, commit: Commit) -> None:
         conditions = self._review.conditions
-        is_plain = conditions.sites == 1 and self.choice.is_exact and self.choice.compress == NONE
-        is_expected = self._said is None and (is_plain or (self.keeps_exact and self.choice.compress == NONE))
+        is_alone = conditions.sites == 1 and self.choice.is_exact  # Its codec is only a trial for the next site.
+        is_expected = self._said is None and (is_alone or (self.keeps_exact and self.choice.compress == NONE))
         if self._said != self.choice and not is_expected:
             verb = "has now chosen" if self._said else "has chosen"
             self._said = self.choice

@@ -48,26 +48,26 @@ class HostOptions(SiteOptions):
     start_sites: int | None = plain_option("N")
     """Number of sites for which the job waits at its start. Default: 1, so that training begins at once."""
     internet: bool | None = None
-    """Let the token work from any network, without a forwarded port. The job remembers it.
+    """Let the token work from any network, without a forwarded port. A resumed job keeps it.
     The machines meet at a public relay of iroh's makers, which sees their addresses, but no content."""
     relay: str | None = plain_option("URL")
-    """Like --internet, with your own relay of iroh. The job remembers it."""
+    """Like --internet, with your own relay of iroh. A resumed job keeps it."""
     address: str | None = plain_option("HOST:PORT")
-    """Address at which the other sites reach this machine, which goes into their tokens. The job remembers it.
+    """Address at which the other sites reach this machine, which goes into their tokens. A resumed job keeps it.
     Default: this machine's own addresses, with port 29400 or the next free one."""
     listen: str | None = plain_option("[HOST:]PORT")
-    """Where to listen, if a router or a tunnel forwards --address to another port. The job remembers it."""
+    """Where to listen, if a router or a tunnel forwards --address to another port. A resumed job keeps it."""
     send: tuple[str, ...] | None = plain_option("PATH")
     """A file or folder to send to the other sites, beside those that the command names or imports. It may be repeated.
     Without COMMAND, it adds to what this folder's job offers, also while that runs."""
     withdraw: tuple[str, ...] | None = plain_option("PATH")
     """A file or folder not to send. It may be repeated, and also works without COMMAND."""
     send_nothing: bool = False
-    """Send the other sites only the command, as for private data. The job remembers it."""
+    """Send the other sites only the command, as for private data. A resumed job keeps it."""
     own_data: bool = False
-    """Admit sites whose examples are not this one's, although the job splits its batches. The job remembers it."""
+    """Admit sites whose examples are not this one's, although the job splits its batches. A resumed job keeps it."""
     env: tuple[str, ...] | None = plain_option("NAME")
-    """An environment variable whose value the other sites get too. It may be repeated. The job remembers it."""
+    """An environment variable whose value the other sites get too. It may be repeated. A resumed job keeps it."""
     token_file: str | None = plain_option("FILE")
     """This site's token for a coordinator that runs elsewhere, so that the job outlives this machine."""
     strategy: str | None = plain_option("NAME")

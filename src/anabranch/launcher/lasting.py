@@ -159,5 +159,5 @@ def count_lasting_sites(record: JobRecord) -> int:
     if str(record.listen).rpartition(":")[2] != port:
         say(f"The lasting tokens lead to port {port}, but this job listens on {record.listen}, so they may miss it.")
         return 0
-    say(f"This job is open to the lasting tokens of {format_name_list(names)}.")
+    say(f"With a lasting token, {format_name_list(names)} can join this job.")
     return len(names)

@@ -42,7 +42,7 @@ from anabranch.strategies import Strategy
 from anabranch.strategies.registry import catalogue
 from anabranch.strategies.registry.declaration import capabilities_of
 from anabranch.utils.copy_on_write import is_identical
-from anabranch.utils.launch_info import is_checked
+from anabranch.utils.launch_info import is_checked, is_hosted
 from anabranch.utils.notices import notice
 from anabranch.utils.own_time import own_work
 from anabranch.utils.torch_modes import default_modes, with_default_modes
@@ -581,7 +581,7 @@ class Spread:
         self._setup.events.has_loaded_itself = True
         if self._checkpoints:
             self._checkpoints.note_own_state()
-        if not self._load(state):
+        if not self._load(state) and not is_hosted():  # A hosted site has said whose state it has instead.
             saved = int(state["steps"])
             notice(f"The state dict of step {saved:,} is ignored, because the job is at step {self.steps:,}.")
 

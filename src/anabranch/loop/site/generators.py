@@ -21,7 +21,6 @@ from anabranch.utils.status import announce
 _TORCH = "torch"
 _NUMPY = "NumPy"
 _PYTHON = "Python"
-_LOOP_ADVICE = " Draw what must be equal before spread, and restore a saved random state after it."
 
 
 class SiteGenerators:
@@ -91,11 +90,12 @@ class SiteGenerators:
             return
         self._own_seeds = seeds
         is_by_launcher = is_unseeded if _TORCH in seeds else self._job_seed is not None
-        if seeds and not is_by_launcher and membership.processes.rank == 0:
-            advice = "" if self._is_trainer or is_late else _LOOP_ADVICE
+        # A trainer, or a loop that gets its seeds with its first batch, leaves its user nothing to do.
+        if seeds and not (is_by_launcher or self._is_trainer or is_late) and membership.processes.rank == 0:
             announce(
                 f"Another site has the same random seed ({format_name_list([*seeds])}), as is usual. This one draws "
-                f"its own dropout and augmentation, if it has any, so that the examples do not share theirs.{advice}"
+                "its own dropout and augmentation, if it has any, so that the examples do not share theirs. Draw what "
+                "must be equal before spread, and restore a saved random state after it."
             )
 
     def keep_apart(self, step: int) -> None:

@@ -88,6 +88,9 @@ def describe_balance(membership: Sequence[Mapping[str, Any]], unit: str) -> str:
     if len(shares := compute_shares(efforts)) < 2:
         return ""
     if any(SPLIT_BATCHES in entry for entry in membership):
+        # A site that has joined late knows only the rounds since then.
+        start = membership[0].get("step") if membership[0].get("kind") == "join" else 0
+        unit += f" since step {start:,}" if start else ""
         return f"{describe_shares(shares, unit)} {describe_gain(read_gain(membership))}".rstrip()
     has_batches = all(effort.batch for effort in efforts.values())
     if not has_batches:

@@ -16,7 +16,7 @@ from anabranch.sites.log.verdicts import Arrival
 from anabranch.utils.own_time import read_script_time
 
 _RECENT_SECONDS = 30.0
-_LEAST_ROUNDS = 2
+_LEAST_ROUNDS = 12  # By then, the tuner has chosen or has explained a slow link.
 _CLEAR_LOSS = 0.95  # The estimate is no better than this.
 _ROUNDS_IN_STEPS = 2  # Up to this many steps for each round, the median step includes a round's work.
 _TIMED_STEPS = 31
@@ -147,7 +147,7 @@ class GainMeter:
 
     def take_warning(self) -> str:
         """Return a warning, once, if the job has lately been slower than it would be with fewer sites, or else ""."""
-        if self._has_warned or self._recent_seconds < _RECENT_SECONDS:
+        if self._has_warned or self._recent_seconds < _RECENT_SECONDS or len(self._recent) < _LEAST_ROUNDS:
             return ""
         recent = add_gains(self._recent)
         warning = ""

@@ -336,7 +336,10 @@ def format_times(status: Status) -> str:
     sentences = [f"About {format_time_span(status['seconds_left'])} left."] if status.get("seconds_left") else []
     if gain := status.get("gain"):
         figures = Gain(*(gain[name] for name in Gain._fields))
-        sentences.append(escape_unprintable(describe_gain(figures, is_running=status["state"] == "running")))
+        is_running = status["state"] == "running"
+        sentences.append(escape_unprintable(describe_gain(figures, is_running=is_running)))
+        if is_running and figures.speed_up < 1 and status.get("options", {}).get("strategy") == "allreduce":
+            sentences.append("If the link is too slow for exact steps, --strategy auto is faster, with a close result.")
     ages = {name: status.get(f"{name}_age") for name in ("round", "checkpoint", "backup")}
     if known := [f"{name} {format_time_span(age)} ago" for name, age in ages.items() if age is not None]:
         sentences.append(f"Last {', '.join(known)}.")

@@ -20,6 +20,7 @@ from typing import Literal
 from anabranch.comm.long_link import read_connections
 from anabranch.comm.processes import read_join_seconds
 from anabranch.errors import CommunicationError, JobFinished, UsageError, flag
+from anabranch.sites.definition import KEEPS_EXACT, parse_choice
 from anabranch.sites.log.debug import trace
 from anabranch.sites.log.events import (
     NO_MEMORY,
@@ -43,7 +44,7 @@ from anabranch.sites.protocol.recovery import Recovery
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.transport.base import BasePeers
 from anabranch.utils.formatting import format_count
-from anabranch.utils.launch_info import NEW_JOB
+from anabranch.utils.launch_info import NEW_JOB, is_hosted
 
 Place = Literal["member", "pending", "outside"]
 """A site's standing in a job. It is "pending" while it is being decided, and "outside" while the site must wait."""
@@ -561,10 +562,7 @@ class Admission:
                 f"that job, give this site its earlier data or another name. {advice}"
             )
         if times and setback.reason.startswith(TOO_SLOW):
-            raise CommunicationError(
-                f"This site cannot join the job, because {setback.reason} from a member. Give it a faster link, or the "
-                "job longer rounds or a stronger compression. A job with too few sites waits for the transfer."
-            )
+            raise CommunicationError(f"This site cannot join, because {setback.reason}. {_advise_slow_newcomer(job)}")
         if times and setback.reason == NO_MEMORY:
             text = f"This site cannot join yet, because {NO_MEMORY}."
             if times >= _MAX_LINK_SETBACKS + len(job.members):
@@ -717,3 +715,16 @@ class Admission:
 def find_settle_seconds(coordinator: object, limit: float) -> float:
     """Return how long a site with that `limit` on its waits lets others restore a job to an empty `coordinator`."""
     return 0.0 if os.environ.get(NEW_JOB) == str(coordinator) else min(SETTLE_SECONDS, limit / 4)
+
+
+def _advise_slow_newcomer(job: Job) -> str:
+    """Return what helps a site whose link cannot carry the rounds of `job`."""
+    if not (job.last and parse_choice(job.last.choice).get(KEEPS_EXACT)):
+        return f"Use a faster link, or start the job with {flag('start_sites')}, so that it waits for this site."
+    change = "run `anabranch host --strategy auto` in the host's folder"
+    if not is_hosted():
+        change = f"resume the job with {flag('strategy', 'auto')}"
+    return (
+        "On this link, exact steps would be slower than one machine. For faster steps with a close result, "
+        f"{change}, and join again."
+    )

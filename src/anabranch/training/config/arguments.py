@@ -55,7 +55,8 @@ class Arguments(Config):
 
     preset: Annotated[str | None, tyro.conf.arg(metavar="NAME")] = None
     """Start from predefined options.
-    degrazia: a DBN. melchior, melchior-plain, mnist-rbm: RBMs, evaluated by log-likelihood."""
+    degrazia: the DBN of De Grazia et al., 784-500-500-2000.
+    melchior, melchior-plain, mnist-rbm: RBMs, evaluated by log-likelihood."""
     config: Annotated[str | None, tyro.conf.arg(metavar="FILE.toml")] = None
     """Read options from a TOML file in the format of a run's config.toml."""
     resume: Annotated[str | None, tyro.conf.arg(metavar="DIR[:STEP]")] = None
