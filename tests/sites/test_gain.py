@@ -99,7 +99,7 @@ def test_split_job_is_compared_with_its_fastest_site_on_the_whole_batch():
     meter, log = measure("b", {"a": (16, 1.0), "b": (8, 1.0)}, [0.0] * 101)
     assert describe_balance(log, "tokens") == (
         "Shares of the tokens: 67% at a, 33% at b. The sites were 1.40 times as fast as a alone, and saved 40 s. "
-        "This estimate covers only their shared steps, and is too high if they share a machine's cores."
+        "This estimate leaves out the start, and is too high if they share a machine's cores."
     )
     assert meter.take_warning() == ""
     rough = describe_balance(measure("b", {"a": (16, 1), "b": (8, 1)}, [0] * 9, 0)[1], "tokens")
@@ -148,6 +148,14 @@ def test_site_that_makes_the_job_slower_is_warned_once_within_a_minute(site, ste
     meter, _ = measure(site, steps, waits)
     text = meter.take_warning()
     assert (warning in text, bool(text), meter.take_warning()) == (True, bool(warning), "")
+
+
+def test_wait_for_a_newcomer_counts_against_the_gain_once():
+    meter = GainMeter("a")
+    for step, (sites, waited) in enumerate([("a", 0), ("a", 20), ("ab", 30), ("ab", 30), ("ab", 30)]):
+        arrivals = dict.fromkeys(sites, Arrival(step, 0, 1, batch=8, step_seconds=1.0))
+        meter.add_round(Commit("", step, {}, {}, arrivals, splits=True), step + waited, waited, has_newcomer=step < 3)
+    assert meter.total[:2] == pytest.approx((32, 2 - 30))
 
 
 def test_late_site_says_since_when_it_counts_the_shares():

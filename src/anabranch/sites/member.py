@@ -42,7 +42,7 @@ from anabranch.sites.protocol.transfer import Replay, State
 from anabranch.sites.settings import SiteSettings
 from anabranch.sites.system import WaitClock
 from anabranch.utils.awake import WakeLock
-from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list
+from anabranch.utils.formatting import escape_unprintable, format_count, format_name_list, format_time_span
 from anabranch.utils.launch_info import HEARTBEAT_SECONDS, is_hosted
 from anabranch.utils.memory import is_out_of_memory
 from anabranch.utils.notices import notice
@@ -56,6 +56,7 @@ Export = Callable[[], State]
 
 _CHECK_SECONDS = 0.1
 _REPORT_SECONDS = 1.0
+_LONG_STALL_SECONDS = 5.0
 _WARN_SECONDS = 60.0
 _STOP_SECONDS = 0.5
 _LAST_STOP_SECONDS = 5.0  # The last rounds are worth finishing.
@@ -507,7 +508,9 @@ class Membership:
         self.is_left_out = self.settings.site in list_rejected(last.arrivals, last.weights)
         members = [get_name(member) for member in last.weights]
         contributors = list(map(get_name, last.contributors))
-        for name in sorted(set(members) - set(self._members)):
+        newcomers = sorted(set(members) - set(self._members))
+        has_newcomer = bool(newcomers or job.transfers) and not self._awaited
+        for name in newcomers:
             self._report(f"Site {name} has joined.")
         for warning in self._remarks.iter_warnings(last):
             self._warn(warning)
@@ -525,14 +528,18 @@ class Membership:
                 entry["awaited"] = self._awaited
                 self._awaited = ""
             if last.splits:
-                entry |= self._measure_gain(last)
+                entry |= self._measure_gain(last, has_newcomer=has_newcomer)
+            if newcomers and self.gain.stall > _LONG_STALL_SECONDS:
+                remedy = " --start-sites lets the sites begin together." if is_hosted() else ""
+                self._report(f"That join has held the job up for {format_time_span(self.gain.stall)}.{remedy}")
             work = {get_name(site): [x.share, x.batch, x.step_seconds] for site, x in last.arrivals.items()}
             self._log("round", **entry, work=work, parent=before.history, waited=round(self._system.now() - began, 3))
         return outcome.result, _compute_mean_weight(last)
 
-    def _measure_gain(self, commit: Commit) -> Record:
+    def _measure_gain(self, commit: Commit, *, has_newcomer: bool) -> Record:
         """Return the entries of the log for `commit`, a round of a job that splits its batches."""
-        if (gain := self.gain.add_round(commit, self._system.now(), self.waited)) is None:
+        gain = self.gain.add_round(commit, self._system.now(), self.waited, has_newcomer=has_newcomer)
+        if gain is None:
             return {SPLIT_BATCHES: True}
         self.progress.report_gain(self.gain.total)
         if warning := self.gain.take_warning():

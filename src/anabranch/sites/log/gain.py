@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 
 from anabranch.utils.formatting import format_time_span
 
-_LIMITS = "This estimate covers only their shared steps, and is too high if they share a machine's cores."
+_LIMITS = "This estimate leaves out the start, and is too high if they share a machine's cores."
 _ASSUMPTION = "It assumes that a pass on half the examples takes half the time."
 
 

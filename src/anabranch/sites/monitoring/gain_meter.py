@@ -68,12 +68,14 @@ class GainMeter:
     Attributes:
         total: The gain in all of its rounds.
         script: The timer of its steps, if they run on the processor.
+        stall: The seconds for which it has waited for newcomers, until the next gain counts them.
     """
 
     def __init__(self, site: str) -> None:
         self._site = site
         self.total = Gain()
         self.script = ScriptTimer()
+        self.stall = 0.0
         self._previous: tuple[int, float, float] | None = None  # the step, the time and the waits at the last round
         self._members = list[str]()
         self._recent = deque[Gain]()
@@ -85,11 +87,17 @@ class GainMeter:
         """Leave out the time since the last round, in which the site has not trained."""
         self._previous = None
 
-    def add_round(self, commit: Commit, now: float, waited: float) -> Gain | None:
-        """Return the gain since the previous round, if it is known. The site has `waited` that many seconds in all."""
+    def add_round(self, commit: Commit, now: float, waited: float, *, has_newcomer: bool = False) -> Gain | None:
+        """Return the gain since the previous round, if it is known. The site has `waited` that many seconds in all.
+
+        A round `has_newcomer` if a site was catching up during it, or has joined with it.
+        """
         previous = self._previous
         self._previous = (commit.step, now, waited)
-        if list(commit.arrivals) != self._members:  # That round has waited for a failure to show, or for a newcomer.
+        has_changed = list(commit.arrivals) != self._members
+        if previous and has_newcomer and (has_changed or len(self._members) == 1):  # Other rounds count their waits.
+            self.stall += waited - previous[2]
+        if has_changed:  # That round has waited for a failure to show, or for a newcomer.
             self._members = list(commit.arrivals)
             self._recent.clear()
             self._recent_seconds = 0.0
@@ -119,6 +127,9 @@ class GainMeter:
         gain = Gain(round(seconds, 4), round(saved, 4), get_name(fastest), not costs[fastest].fixed)
         self._remember(gain)
         self._hindering_seconds = self._hindering_seconds + seconds if self._hinders(commit, costs, batch) else 0.0
+        gain = gain._replace(seconds=round(seconds + self.stall, 4), saved=round(saved - self.stall, 4))
+        self.stall = 0.0
+        self.total = add_gains([self.total, gain])._replace(is_bound=gain.is_bound)
         return gain
 
     def _find_script_share(self, own: Arrival) -> float:
@@ -129,8 +140,6 @@ class GainMeter:
         return min(1.0, max(0.0, seconds / own.step_seconds))
 
     def _remember(self, gain: Gain) -> None:
-        total = add_gains([self.total, gain])
-        self.total = total._replace(is_bound=gain.is_bound)
         self._recent.append(gain)
         self._recent_seconds += gain.seconds
         while len(self._recent) > _LEAST_ROUNDS and self._recent_seconds - self._recent[0].seconds > _RECENT_SECONDS:

@@ -11,7 +11,7 @@ from typing import NamedTuple, cast
 from torch import Tensor
 
 from anabranch.sites.log.debug import trace
-from anabranch.sites.log.job import Job, get_name
+from anabranch.sites.log.job import Job
 from anabranch.sites.protocol.admission import Admission
 from anabranch.sites.protocol.links import Links
 from anabranch.sites.protocol.stalls import StallTimer
@@ -30,7 +30,6 @@ from anabranch.sites.settings import SiteSettings
 from anabranch.sites.system import Workers
 from anabranch.sites.transport.base import BasePeers
 
-_LONG_HOLD_SECONDS = 5.0
 _LEAST_HOLD_SECONDS = 5.0
 _HELD_STEPS = 3
 _FAILED = "its transfer failed"
@@ -140,9 +139,6 @@ class StateTransfer:
         """Return whether the round, which has `waited` for some seconds, should wait on for a site to catch up."""
         sender = self._get_open_sender()
         if sender and sender.needs_wait(job, waited):
-            if sender.is_behind and waited > _LONG_HOLD_SECONDS:
-                text = f"The job waits for {get_name(sender.receiver)} to catch up over its slow link."
-                self._admission.warn("newcomer", sender.name, text)
             return True
         # With short rounds, a newcomer would always be one behind. Its estimate may be wrong, so the wait is limited.
         is_near = any(estimate_seconds(self._client, job, site) <= NEAR_SECONDS for site in job.transfers)

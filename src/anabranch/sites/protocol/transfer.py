@@ -137,11 +137,6 @@ class StateSender:
         self._mean_seconds = math.inf  # in which the last round was sent
         self._allowed_backlog = 0
 
-    @property
-    def is_behind(self) -> bool:
-        """Whether the backlog has been full, so that each round waits for the receiver."""
-        return bool(self._rate)
-
     def start(self, workers: Workers, connect: Callable[[Job], Mesh]) -> None:
         """Ask for the transfer in the job's log, and then send over the links that `connect` makes."""
         future = workers.start(partial(self._run, connect, self._position))
@@ -208,7 +203,7 @@ class StateSender:
             return False
         # Short rounds can follow each other as fast as they are passed on. Each then waits until the newcomer gains.
         is_outrun = len(self._backlog) > self._allowed_backlog and self._mean_seconds < NEAR_SECONDS
-        return self.is_behind or (is_outrun and waited < 2 * NEAR_SECONDS)
+        return bool(self._rate) or (is_outrun and waited < 2 * NEAR_SECONDS)
 
     def _is_listed(self, job: Job) -> bool:
         return self.receiver in job.transfers and job.transfers[self.receiver].name == self.name
