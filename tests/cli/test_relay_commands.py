@@ -130,7 +130,7 @@ def test_status_of_a_bare_store_shows_the_round_and_a_site_that_has_gone(capsys)
     with pytest.raises(Crash):
         train(coordinator := Coordinator(), 0, min_sites=1, before_step=crash)
     assert main(["status", coordinator.address]) == 0
-    columns = "site step (share )?(link )?state"  # The last heartbeat may be older than a measurement.
+    columns = "site step (work done )?(link )?state"  # The last heartbeat may be older than a measurement.
     assert re.fullmatch(rf"Round 2, 1 site\. {columns} 0 .* silent Options: .*", read_output(capsys))
 
 

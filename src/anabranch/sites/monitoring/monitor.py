@@ -356,7 +356,7 @@ def tabulate_sites(status: Status) -> list[list[str]]:
     sites = status["sites"]
     known = {key for site in sites for key, value in site.items() if value is not None}
     unit = "examples" if "examples_per_second" in known and "tokens_per_second" not in known else "tokens"
-    rows = [["site", "step", "loss", f"{unit}/s", "share", "link", "state"]]
+    rows = [["site", "step", "loss", f"{unit}/s", "work done", "link", "state"]]
     for site in sites:
         figures = [
             (site["step"], "{:,.0f}".format),
