@@ -149,7 +149,7 @@ class HostCoordinator:
             if failure := Failure.parse(words):
                 reports.failures[name] = failure.line
                 append_to_log(self._folder.path / "coordinator.log", f"The site {name} has failed: {failure.line}")
-                say(f"The site {name} has failed: {failure.line}")
+                say(f"The site {name} has failed:", failure.line)
                 say(advise_host(failure))
             else:
                 say(describe_change(name, words) or describe_mismatch(name, words))
