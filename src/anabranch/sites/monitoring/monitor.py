@@ -339,7 +339,7 @@ def format_times(status: Status) -> str:
         is_running = status["state"] == "running"
         sentences.append(escape_unprintable(describe_gain(figures, is_running=is_running)))
         if is_running and figures.speed_up < 1 and status.get("options", {}).get("strategy") == "allreduce":
-            sentences.append("If the link is too slow for exact steps, --strategy auto is faster, with a close result.")
+            sentences.append("If the link is too slow for exact steps, --strategy auto may help, with a close result.")
     ages = {name: status.get(f"{name}_age") for name in ("round", "checkpoint", "backup")}
     if known := [f"{name} {format_time_span(age)} ago" for name, age in ages.items() if age is not None]:
         sentences.append(f"Last {', '.join(known)}.")
