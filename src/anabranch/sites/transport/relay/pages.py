@@ -43,7 +43,7 @@ code { display: inline-block; margin-right: .6rem; overflow-wrap: anywhere; }
 li { overflow-wrap: anywhere; } svg { width: 100%; } svg text { fill: currentColor; font-size: 12px; }
 """
 _LEGEND = (
-    '<p class="note">The speed is that of the last minute. The share counts all examples since the job began. '
+    '<p class="note">The speed is that of the last minute. The work counts all examples since the job began. '
     "The link shows the rate of the site's last exchange.</p>"
 )
 _SITE_METRICS = {
